@@ -76,7 +76,7 @@ class Games:
     async def tick_in_turns(self, own, save_every: int) -> None:
         while True:
             await trio.sleep(1 / RATE)
-            async with own.turn():
+            async with own.turn(save=False):
                 self.advance(own.state)
                 if own.state.ticks % save_every == 0:
                     await own.checkpoint()

@@ -83,8 +83,8 @@ async def converse(show, incoming, take):
 @app.on("say")
 async def say(request: Request, text: str) -> None:
     own = texts.of(request)
-    own.state = text
-    await own.checkpoint()
+    async with own.turn():
+        own.state = text
 
 
 @app.on("watch", idempotent=True, shared=True)

@@ -53,7 +53,7 @@ async def count_room() -> dict[str, int]:
     counts = {}
 
     async def tick(own, *, saves: bool) -> None:
-        async with own.turn():
+        async with own.turn(save=False):
             own.state.ticks += 1
             if saves:
                 await own.checkpoint()

@@ -31,9 +31,7 @@ drafts = app.own_keys(Draft, forget_after=600, replicas=0)
 @app.on("show", idempotent=True)  # with once=True, a retried step would skip each call that equals an earlier one
 async def show(request: Request, draft: Draft) -> None:
     """Replace the draft."""
-    own = drafts.of(request)
-    own.state = draft
-    await own.checkpoint()
+    drafts.of(request).state = draft
 
 
 @app.on("watch", idempotent=True, shared=True)

@@ -1,4 +1,4 @@
-"""Carry the errors that fail no test, and that no node logs, to pytest's summary. Without pytest, nothing listens."""
+"""Carry errors that no call raises to pytest's summary, or to a simulation. In production, nothing listens."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _listeners: Final[list[Callable[[str, BaseException | None], None]]] = []
+_simulations: Final[list[list[AssertionError]]] = []
 
 
 @contextlib.contextmanager
@@ -27,6 +28,25 @@ def note_hidden(text: str, error: BaseException | None = None) -> None:
     """Add a line about the running test to the summary."""
     if _listeners:
         _listeners[-1](text, error)
+
+
+@contextlib.contextmanager
+def failing_for_mistakes() -> Iterator[None]:
+    """Raise the first error of `fail_simulation` at the end of the block."""
+    mistakes: list[AssertionError] = []
+    _simulations.append(mistakes)
+    try:
+        yield
+    finally:
+        _simulations.pop()
+    if mistakes:
+        raise mistakes[0]
+
+
+def fail_simulation(mistake: AssertionError) -> None:
+    """Let the running simulation, if any, fail for a mistake of its program."""
+    if _simulations and not _simulations[-1]:
+        _simulations[-1].append(mistake)
 
 
 def note_assertions(text: str, error: BaseException | None) -> None:

@@ -7,7 +7,6 @@ The other files of this folder use the protocols below, and these members of cla
   .commit                waits until that write is committed. If the storing is refused, the answer is discarded
   .confirm_error         queues a write of the state that an error may reveal; returns whether any is uncommitted
 ``kept``, a `KeptState`: the state of the open key, with its writes and commits
-  .owned.one_at_a_time   whether the key has turns, as the program has chosen
   .log                   its `Writes`
   .log.found_answers     the encoded answers that the key had when it was opened
   .log.is_usable         False from a deletion until the key has a state again
@@ -31,12 +30,6 @@ class OpenKey(TransactionHost, Protocol):
 
     As a `TransactionHost` it has ``kept``, and ``pass_turn_and_commit``, which waits until the last write is committed.
     """
-
-    def is_window_full(self) -> bool:
-        """Return whether a further write has to wait for a commit.
-
-        A key such as a topic holds only its latest messages. A write must not push one out before it is committed.
-        """
 
 
 class Writes(Protocol):

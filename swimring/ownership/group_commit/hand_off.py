@@ -3,7 +3,7 @@
 Unlike a commit, a hand-off never waits. The backend takes it at once, and passes it on to the next owner.
 So a change without a checkpoint survives a planned move, though not a crash.
 
-A working state is invalid if no write can store it, because its type or its size is wrong. From ``isolation``:
+A working state is invalid if no write can store it, because its type or its size is wrong. From ``working_state``:
 
     kept.encode_or_reject      returns the working state as bytes; raises if its type is wrong
     kept.roll_back_if_invalid  returns the same, but first replaces an invalid state by that of the last write

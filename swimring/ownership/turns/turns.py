@@ -35,12 +35,12 @@ _LOOK_EVERY: Final = 0.5
 _LOG_EVERY: Final = 60.0
 _OF_HANDLER: Final = (
     "Give shared=True to the waiting handlers that only read. A handler that stays open, as a Channel does, needs "
-    "shared=True itself, or own_keys(one_at_a_time=False)"
+    "shared=True itself, or own_keys(one_at_a_time=False) and no once=True. Then it waits outside of own.turn()"
 )
 _OF_REMINDER: Final = (
-    "A reminder has the turn of its key while it waits: give shared=True to one that only calls others. One of "
-    "swimring's own, such as the start of a run, waits for another service or for the storage: check that these "
-    "answer"
+    "A reminder has the turn of its key while it waits: give shared=True to one that only calls others, or let it call "
+    "own.changes() and write in own.turn(). One of swimring's own, such as the start of a run, waits for another "
+    "service or for the storage: check that these answer"
 )
 
 _log = logging.getLogger("swimring.ownership")
@@ -54,7 +54,7 @@ class Turns:
     """The number of the current turn."""
     holder = ""
     """The name of the handler that has it."""
-    _blocks = 0
+    blocks = 0
     """The blocks of ``own.turn()`` that keep the current turn."""
     _is_given_back = False
     """Whether the current turn ends with the last of these blocks."""
@@ -73,6 +73,11 @@ class Turns:
     def is_free(self) -> bool:
         """Whether no task has a turn or waits for one."""
         return self.number == NO_TURN
+
+    @property
+    def ends_with_block(self) -> bool:
+        """Whether the next `leave_block` ends the turn."""
+        return self._is_given_back and self.blocks == 1
 
     @property
     def waiting(self) -> int:
@@ -95,7 +100,7 @@ class Turns:
             if self._next is not trio.lowlevel.current_task():
                 return NO_TURN
             self._next = None
-        self._blocks = 0
+        self.blocks = 0
         self._is_given_back = False
         return self.begin(holder)
 
@@ -130,22 +135,19 @@ class Turns:
         if self._commits_ended is not None:
             self._commits_ended.set()
 
-    def give_back(self) -> None:
-        """End the current turn, as soon as no block keeps it."""
+    def give_back(self) -> bool:
+        """Let the current turn last only while a block keeps it. Return whether `end` has to follow."""
         self._is_given_back = True
-        if not self._blocks:
-            self.end(self.number)
+        return not self.blocks
 
     def enter_block(self) -> None:
         """Keep the current turn until `leave_block`."""
-        self._blocks += 1
+        self.blocks += 1
 
-    def leave_block(self, number: int) -> None:
-        """End a block that has kept the turn ``number``."""
-        if number == self.number:
-            self._blocks -= 1
-            if self._is_given_back:
-                self.give_back()
+    def leave_block(self) -> bool:
+        """End a block that has kept the current turn. Return whether `end` has to follow."""
+        self.blocks -= 1
+        return self._is_given_back and not self.blocks
 
     def dismiss_queue(self) -> None:
         """Wake all tasks that wait: they get no turn from this queue. The current turn goes on."""

@@ -56,7 +56,7 @@ async def test_a_shared_handler_that_changes_its_state_is_logged_once(cluster, c
     assert caplog.text.count("own.state of key 'k' was changed while lists:append ran") == 1
 
 
-async def test_a_record_that_is_added_after_the_deletion_by_another_call_begins_the_key_anew(cluster):
+async def test_a_record_that_is_added_after_the_deletion_by_another_call_is_refused(cluster):
     app = Service("chat")
     posts = app.own_keys(int, durable=True, one_at_a_time=False).records("posts", str)
 
@@ -64,7 +64,8 @@ async def test_a_record_that_is_added_after_the_deletion_by_another_call_begins_
     async def say(request: Request, text: str, after: float = 0) -> None:
         records = posts.of(request)
         await trio.sleep(after)
-        records.append(text)
+        async with request.own.turn():
+            records.append(text)
 
     @app.on("clear")
     async def clear(request: Request) -> None:
@@ -76,12 +77,13 @@ async def test_a_record_that_is_added_after_the_deletion_by_another_call_begins_
 
     node = await start(cluster, app)
     await node.call(say, "room", "old")
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.call, say, "room", "new", 1)
-        await trio.sleep(0.5)
-        await node.call(clear, "room")
+    with pytest.RaisesGroup(OwnershipLost):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, say, "room", "new", 1)
+            await trio.sleep(0.5)
+            await node.call(clear, "room")
     await cluster.power_cut()
-    assert await cluster.nodes[0].node.call(read, "room") == ["new"]
+    assert await cluster.nodes[0].node.call(read, "room") == []
 
 
 async def test_a_deleted_key_starts_its_workflow_run_without_loading_a_new_state(cluster):

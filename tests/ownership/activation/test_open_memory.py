@@ -1,17 +1,13 @@
 """The estimate of the memory of open keys, and the count of references. Both depend on the version of Python."""
 
-import enum
 import tracemalloc
 from dataclasses import dataclass
-from decimal import Decimal
 from types import SimpleNamespace
 
 import pytest
 
 from swimring import Service
 from swimring.ownership.activation.open_memory import OPEN_KEY_BYTES, OpenMemory, decoded_size
-from swimring.ownership.activation.resting import is_held_elsewhere
-from swimring.ownership.isolation.shared_state import SharedState
 from swimring.state.copy_memory import RESCUE_SHARE
 
 
@@ -54,25 +50,6 @@ def test_a_key_counts_its_encodings_and_a_bounded_decoded_size(durable, encoding
 @pytest.mark.parametrize(("copies", "capacity"), [(0, 1000), (600, 400), (900, 250), (1100, 150), (2000, 0)])
 def test_open_keys_get_what_the_copies_leave_and_a_quarter_unless_copies_exceed_the_bound(copies, capacity):
     assert OpenMemory(1000, SimpleNamespace(size=copies)).capacity == capacity
-
-
-@pytest.mark.parametrize("make", [list, dict, lambda: Line("a", 1)])
-def test_one_further_reference_to_a_state_is_noticed(make):
-    working = SharedState(None, "key", None)
-    for _ in range(100):  # the interpreter specialises code that runs often
-        working.set_state(make())
-        assert not is_held_elsewhere(working)
-        state = working.get_state()
-        assert is_held_elsewhere(working)
-        del state
-        assert not is_held_elsewhere(working)
-
-
-@pytest.mark.parametrize("state", [0, 0.5, Decimal(1), "", b"", None, (), enum.Enum("Colour", "RED").RED])
-def test_a_state_that_no_task_can_change_does_not_count_as_held(state):
-    working = SharedState(None, "key", None)
-    working.set_state(state)
-    assert not is_held_elsewhere(working)
 
 
 def test_copies_and_open_keys_together_bound_a_rescue():

@@ -24,9 +24,18 @@ async def add(own):
     return own.state.cents
 
 
+async def add_unsaved(own):
+    async with own.turn(save=False):
+        return await add(own)
+
+
 async def add_and_save(own):
-    own.state.cents += 1
-    await own.checkpoint()
+    """Write in a turn, and wait behind it, as the end of a handler does. Here a test can cancel that wait."""
+    kept = own._keeper._key.kept
+    async with own.turn(save=False):
+        await add(own)
+        kept.write()
+    await kept.wait_committed()
 
 
 async def add_and_give_up(own):
@@ -40,8 +49,8 @@ def pure(number):
 
 async def test_shared_commit(autojump_clock, monkeypatch):
     async def add_and_look(own):
-        written = await add(own)
-        await own.checkpoint()
+        async with own.turn():
+            written = await add(own)
         return key.stored_cents >= written
 
     async with open_key(monkeypatch, one_at_a_time=False) as key:
@@ -97,7 +106,7 @@ async def test_an_abandoned_write_is_committed_although_a_later_call_changes_the
 
     async def add_later(own):
         await trio.sleep(JOURNEY * 3 / 5)  # the second writer has given up, and the first still leads
-        await add(own)
+        await add_unsaved(own)
 
     async with open_key(monkeypatch, one_at_a_time=False) as key:
         commit = ReplicatedBackend.commit
@@ -120,9 +129,10 @@ async def test_each_write_counts_as_one_checkpoint_also_in_a_shared_commit(autoj
 async def test_withdrawn_write(autojump_clock, monkeypatch):
     async def add_and_take_back(own):
         await add_and_give_up(own)
-        own.state.cents -= 1
+        async with own.turn(save=False):
+            own.state.cents -= 1
 
-    async with open_key(monkeypatch) as key:
+    async with open_key(monkeypatch, one_at_a_time=False) as key:
         await key.run(add_and_take_back)
         await trio.sleep(1)
         assert key.commits == [11], "only the commit that was cancelled has begun"
@@ -168,14 +178,16 @@ async def test_hand_off(autojump_clock, monkeypatch):
 
 async def test_the_checkpoint_of_a_deleter_gives_its_object_back_to_all_calls(autojump_clock, monkeypatch):
     async def add_later(own):
-        account = own.state
+        async with own.turn():
+            account = own.state
         await trio.sleep(2)
-        account.cents += 1
-        await own.checkpoint()
+        async with own.turn():
+            account.cents += 1
 
     async def undelete(own):
-        await own.delete()
-        await own.checkpoint()
+        async with own.turn():
+            await own.delete()
+            await own.checkpoint()
 
     async with open_key(monkeypatch, one_at_a_time=False) as key:
         assert await key.race(add_later, undelete) == [None, None]

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from swimring.errors import InvalidRequest, OwnershipLost
-from swimring.ownership.isolation.memento import is_immutable
+from swimring.ownership.working_state.memento import is_immutable
 from swimring.rpc import held_turns
 from swimring.service import KeyState, OwnedKeys, Service
 from tests.support.state.ownership_nodes import One, open_nodes
@@ -87,7 +87,7 @@ async def test_a_deletion_is_a_change_if_there_was_a_state(autojump_clock: trio.
 
 
 async def test_a_key_without_a_kept_state_begins_with_none(autojump_clock: trio.testing.MockClock) -> None:
-    owned, seen = Service("kv").own_keys(int, initial=lambda: 7, replicas=0), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, initial=lambda: 7, replicas=0, sync=False), list[int | None]()
 
     async def change_without_checkpoint(own: KeyState[int]) -> None:
         own.state += 1

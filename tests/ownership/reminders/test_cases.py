@@ -216,8 +216,10 @@ async def test_a_handler_may_take_longer_than_its_call_may_wait_for_the_key(clus
 
 async def test_a_reminder_whose_key_another_call_deletes_ends_without_a_failure(cluster, caplog):
     async def write_late(request, _reminder):
+        request.own.changes()
         await trio.sleep(1)
-        await request.own.checkpoint()
+        async with request.own.turn():
+            await request.own.checkpoint()
 
     alarms = Alarms(write_late, one_at_a_time=False)
 

@@ -1,7 +1,7 @@
 """The rule for saves: each kind of handler, with each kind of end, before each event that takes a key from its node.
 
-A durable state is saved when its handler or `Reply` function returns or raises, before the answer leaves, and also when
-one is cancelled after it has sent something. While the handler runs, only `checkpoint()` saves.
+A state is saved when its turn ends: when a handler or block returns or raises, and also when a handler is cancelled
+after it has sent something. During a turn, only `checkpoint()` saves.
 """
 
 import itertools
@@ -45,7 +45,9 @@ class Case(NamedTuple):
 
     @property
     def is_saved_by_rule(self):
-        return self.answers or self.end == "checkpoints" or (self.loses_caller and self.kind in SENDING)
+        has_ended_block = self.service == "overlapping" or self.kind in ("follower", "reply_function")
+        is_cancelled_stream = self.loses_caller and self.kind in SENDING
+        return self.answers or self.end == "checkpoints" or has_ended_block or is_cancelled_stream
 
 
 def all_cases():
@@ -70,12 +72,13 @@ class Program:
             case = Case(*request.key.split())
             if self.changed[case].is_set():
                 return  # a repetition at the next owner would hide a loss
-            if case.target == "state":
-                request.own.state += 1
-            else:
-                lines.of(request).append("a line")
-            if case.end == "checkpoints":
-                await request.own.checkpoint()
+            async with request.own.turn():  # within a turn, the block saves nothing
+                if case.target == "state":
+                    request.own.state += 1
+                else:
+                    lines.of(request).append("a line")
+                if case.end == "checkpoints":
+                    await request.own.checkpoint()
             self.changed[case].set()
 
         async def finish(request):
@@ -109,8 +112,7 @@ class Program:
 
         async def follower(request: Request) -> AsyncIterator[int]:
             await anext(request.own.changes())
-            async with request.own.turn():
-                await change(request)
+            await change(request)
             yield 1
             await finish(request)
 

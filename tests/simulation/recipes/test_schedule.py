@@ -15,6 +15,7 @@ from swimring import SwimringError
 from swimring.recipes import Run, Schedule
 from swimring.recipes.schedule import _now
 from swimring.recipes.schedule.job_clock import JobTimes
+from swimring.service.recipe_interface import give_turn_back
 from swimring.testing import SimCluster, also_on_kill, current_seed, dice
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.counter_cluster import fail_one, grown
@@ -91,24 +92,28 @@ async def test_every_due_run_starts_and_none_beside_another(cluster: SimCluster,
 
 
 async def begin(_jobs: Schedule, request: Request, own: KeyState[JobRecord]) -> RunStatus | None:
-    return own.state.begin(node=request.node.name, now=_now(request))
+    async with own.turn(save=False):
+        give_turn_back(own)
+        return own.state.begin(node=request.node.name, now=_now(request))
 
 
 async def save(run: Run, progress: object) -> None:
-    assert run._own.state.running
-    run._own.state.running = replace(run._own.state.running, saved=progress)
+    async with run._own.turn(save=False):
+        assert run._own.state.running
+        run._own.state.running = replace(run._own.state.running, saved=progress)
 
 
 def between(times: JobTimes, _first: datetime, last: datetime) -> list[datetime]:
     return [times.after(last - timedelta(seconds=times.every))]
 
 
-async def run_beside(*args: Any, run: Callable[..., Awaitable[None]] = Schedule._run) -> None:
+async def run_beside(*args: Any, run: Callable[..., Awaitable[str]] = Schedule._run) -> str:
     async def work() -> None:
         with suppress(SwimringError):
             await run(*args)
 
     trio.lowlevel.spawn_system_task(work)
+    return ""
 
 
 PLANTED = {

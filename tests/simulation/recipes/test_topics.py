@@ -240,9 +240,9 @@ class ChangesInMemory:
         return self
 
     async def __anext__(self) -> TopicLog:
-        while self.own.state is self.last:  # noqa: ASYNC110 - a change in memory wakes no task
+        while self.own.view is self.last:  # noqa: ASYNC110 - a change in memory wakes no task
             await trio.sleep(0.001)
-        self.last = self.own.state
+        self.last = self.own.view
         return self.last
 
 

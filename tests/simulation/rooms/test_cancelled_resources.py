@@ -112,7 +112,7 @@ async def test_a_handler_that_a_task_calls_may_delete_and_create_its_key(game):
     assert await game.call() == 7
 
 
-async def test_a_task_that_catches_its_abort_closes_the_key_and_runs_again_after_the_next_call(cluster, caplog):
+async def test_a_task_that_catches_its_refusal_ends_with_the_key_and_runs_again_after_the_next_call(cluster, caplog):
     async def tick(request):
         while True:
             await trio.sleep(0.25)
@@ -130,7 +130,6 @@ async def test_a_task_that_catches_its_abort_closes_the_key_and_runs_again_after
     await trio.sleep(0.6)
     with pytest.raises(CallError):
         await game.run(spoil)
-    await game.call()
     await trio.sleep(1)
     assert game.events == [CANCELLED]
     assert logged(caplog) == ["key.resource_failed"]

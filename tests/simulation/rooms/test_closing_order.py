@@ -133,21 +133,19 @@ async def test_a_stream_without_the_turn_does_not_cost_the_exit_if_the_state_is_
     assert await game.move_under(stream=stay) == 2
 
 
-@pytest.mark.parametrize("leave", [nothing, save_shielded])
-async def test_a_deploy_does_not_make_a_player_forfeit(game, leave, caplog):
+@pytest.mark.parametrize("leave", [add_one, save_shielded])
+async def test_a_deploy_does_not_make_a_player_forfeit(game, leave):
     async def play(request):
         await save_one(request)
-        await game.channel.send(1)  # the cancellation of such a stream usually saves
+        await game.channel.send(1)
         try:
             await trio.sleep_forever()
         finally:
-            request.own.state.points = -100
             await leave(request)
 
     await game.start(2, budget=2, one_at_a_time=False)
     assert await game.move_under(stream=play) == 1
-    assert game.events[0] == CANCELLED
-    assert "has waited for stream" in caplog.text
+    assert game.events[0] == ORDERLY
 
 
 @pytest.mark.parametrize("kind", ["stream", "poll"])
@@ -163,7 +161,7 @@ async def test_a_task_of_the_resource_can_send_the_guests_away_before_they_are_c
         await closed.wait()
         signed_out.append(kind)
         if kind == "stream":
-            request.own.state.points += 1
+            await add_one(request)
 
     game.tasks = [send_away]
     await game.start(2, budget=2, one_at_a_time=False)
@@ -181,16 +179,14 @@ async def save_often(request):
             await request.own.checkpoint()
 
 
-@pytest.mark.parametrize(("delay", "leave"), [(0, nothing), (0, save_one), (0.3, nothing), (0.3, save_one)])
+@pytest.mark.parametrize(("delay", "leave"), [(0, add_one), (0, save_one), (0.3, add_one), (0.3, save_one)])
 async def test_the_finally_of_a_resource_saves_without_what_that_of_a_stream_has_changed(game, delay, leave):
     async def play(request):
-        score = request.own.state
         try:
             await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):
                 await trio.sleep(delay)
-                score.points -= 100
                 await leave(request)
 
     async def save_late(request):
@@ -312,8 +308,9 @@ async def test_a_task_that_has_had_a_turn_follows_its_key_until_the_exit(game, s
 
 
 async def add_and_hang(request):
-    await add_one(request)
-    await trio.sleep_forever()
+    async with request.own.turn():
+        await add_one(request)
+        await trio.sleep_forever()
 
 
 async def test_the_exit_of_an_inner_resource_may_cancel_the_nursery_of_an_outer_one(game):

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from swimring.ownership.isolation.memento import Memento
+from swimring.ownership.working_state.memento import Memento
 from swimring.service import builtin_api
 from tests.support.state.games import CANCELLED, ORDERLY, Game, Score, add_one, fail, nothing, save_one, taking
 

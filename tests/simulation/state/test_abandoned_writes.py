@@ -136,6 +136,10 @@ async def test_a_write_that_its_handler_takes_back_stays_away(cluster, one_at_a_
 
     @bank.on("debit")
     async def debit(request: Request) -> None:
+        async with request.own.turn():
+            await debit_in_turn(request)
+
+    async def debit_in_turn(request):
         own = balances.of(request)
         cents = 30 if change == "state" else 0
         own.state -= cents

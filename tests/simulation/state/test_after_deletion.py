@@ -5,8 +5,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
-from swimring import Reminder, Request, Service
-from swimring.errors import OwnershipLost
+from swimring import HandlerFailed, Reminder, Request, Service
 
 BOTH = pytest.mark.parametrize("durable", [False, True])
 
@@ -72,40 +71,7 @@ async def test_an_assignment_counts_until_the_next_deletion(cluster, once, delet
     assert await node.call(games.show, "chess") == players
 
 
-@BOTH
-async def test_a_handler_fails_if_it_starts_over_in_place_when_the_key_has_a_new_state(cluster, durable):
-    games = Games(one_at_a_time=False, durable=durable)
-
-    @games.app.on("restart")
-    async def restart(request: Request) -> None:
-        players = request.own.state
-        await request.own.delete()
-        await request.own.forget_reminder("clock")
-        await request.node.call(games.join, "chess", "bob")
-        players[:] = ["eve"]
-
-    node = await games.start(cluster)
-    with pytest.raises(OwnershipLost, match="new state"):
-        await node.call(restart, "chess")
-    assert await node.call(games.show, "chess") == ["bob"]
-
-
-async def test_the_change_of_another_call_does_not_bring_back_what_a_transaction_deletes(cluster):
-    games = Games(one_at_a_time=False)
-
-    @games.app.on("end", once=True)
-    async def end(request: Request) -> None:
-        await request.own.delete()
-        await request.own.forget_reminder("clock")
-        await request.node.call(games.join, "chess", "bob")
-
-    node = await games.start(cluster)
-    await node.call(end, "chess")
-    assert await node.call(games.show, "chess") == []
-
-
-@pytest.mark.loses_data_on_purpose
-async def test_a_key_that_starts_over_with_an_invalid_state_stays_deleted_with_a_warning(cluster, caplog):
+async def test_a_key_that_starts_over_with_an_invalid_state_stays_deleted_and_fails_its_call(cluster):
     games = Games()
 
     @games.app.on("restart")
@@ -115,9 +81,9 @@ async def test_a_key_that_starts_over_with_an_invalid_state_stays_deleted_with_a
         request.own.state = [1]
 
     node = await games.start(cluster)
-    await node.call(restart, "chess")
+    with pytest.raises(HandlerFailed, match="allowed is str"):
+        await node.call(restart, "chess")
     assert await node.call(games.show, "chess") == []
-    assert "stays deleted" in caplog.text
 
 
 @BOTH

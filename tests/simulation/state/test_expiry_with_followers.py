@@ -88,8 +88,7 @@ async def test_a_follower_that_writes_keeps_its_key(cluster, durable):
         for _ in range(6):
             async with request.own.turn():
                 request.own.state += 1
-                await request.own.checkpoint()
-            yield request.own.state
+            yield request.own.view
             await trio.sleep(4)
 
     node = await sessions.start(cluster)

@@ -9,6 +9,7 @@ import itertools
 import random
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -22,7 +23,9 @@ from sortedcontainers import SortedDict
 
 from swimring import CallNext, Reply, Request, Service
 from swimring.codec import decode, encode
-from swimring.ownership.isolation import answer_copies
+from swimring.ownership.working_state import answer_copies
+
+pytestmark = pytest.mark.usefixtures("no_turn_check")  # `spoil` changes a state at any moment
 
 SAMPLE = 20
 
@@ -159,38 +162,39 @@ class Theatre:
         spoil(answer)
         return answer
 
-    def read(self, request, container):
-        show = self.shows.of(request).view
-        if container == "hall":
-            part = show.hall.seats = [1]
-        else:
-            part = show.part = CONTAINERS[container]()
-        self.parts[request.key] = part
-        if self.is_changed_later:  # as the next call would, at the first wait
-            trio.lowlevel.current_trio_token().run_sync_soon(spoil, part)
-        return show.hall if container == "hall" else part
+    async def read(self, request, container, options):
+        own = self.shows.of(request)
+        async with nullcontext() if "shared" in options else own.turn(save=False):
+            if container == "hall":
+                part = own.view.hall.seats = [1]
+            else:
+                part = own.view.part = CONTAINERS[container]()
+            self.parts[request.key] = part
+            if self.is_changed_later:  # as the next call would, at the first wait
+                trio.lowlevel.current_trio_token().run_sync_soon(spoil, part)
+            return own.view.hall if container == "hall" else part
 
     def declare(self, kind, options):
         async def untyped(request: Request, container: str):
-            return self.read(request, container)
+            return await self.read(request, container, options)
 
         async def with_any(request: Request, container: str) -> list[Any]:
-            return [self.read(request, container)]
+            return [await self.read(request, container, options)]
 
         async def typed(request: Request, container: str) -> Hall:
-            return self.read(request, container)
+            return await self.read(request, container, options)
 
         async def fail(request: Request, container: str, way: str) -> None:
-            part = self.read(request, container)
+            part = await self.read(request, container, options)
             if way == "group":
                 raise ExceptionGroup("all", [WithField(part)])
             raise ERRORS.get(way, WithObject)(part)
 
         async def reply(request: Request, container: str) -> Reply[Any]:
-            return Reply(self.read(request, container))
+            return Reply(await self.read(request, container, options))
 
         async def items(request: Request, container: str) -> AsyncIterator[Any]:
-            yield self.read(request, container)
+            yield await self.read(request, container, options)
 
         functions = [untyped, with_any, typed, fail] + ([] if "once" in options else [reply, items])
         return {one.__name__: self.app.on(f"{kind} {one.__name__}", **options)(one) for one in functions}
@@ -260,8 +264,9 @@ async def test_an_answer_that_waits_after_a_pause_does_not_show_the_change_of_an
     @app.on("enter")
     async def enter(request: Request):
         await trio.sleep(1)
-        queues.of(request).state.append(1)
-        return queues.of(request).state
+        async with queues.of(request).turn(save=False):
+            queues.of(request).state.append(1)
+            return queues.of(request).state
 
     machines = await cluster.start(3, app)
     await cluster.settled()

@@ -8,7 +8,7 @@ import itertools
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 
 import pytest
@@ -16,7 +16,7 @@ import trio
 
 from swimring import KeyState, Reminder, Reply, Request, Service
 from swimring.errors import ConfigError, LocalProtocolError
-from swimring.ownership.isolation.start_over import StartOver
+from swimring.ownership.working_state.start_over import StartOver
 from tests.support.suite.tiers import marked
 
 SAMPLE = 5
@@ -168,6 +168,11 @@ class Bank:
     async def take(self, request, steps):
         self.runs[request.key] += 1
         own = self.wallets.of(request)
+        needs_turn = self.kind in {"plain without turns", "follower", "reply"} or "changes" in steps
+        async with own.turn() if needs_turn else nullcontext():
+            await self.take_in_turn(request, own, steps)
+
+    async def take_in_turn(self, request, own, steps):
         for step in steps:
             match step:
                 case "change":
@@ -279,7 +284,6 @@ def test_each_member_of_key_state_has_a_step():
     assert {name for name in vars(KeyState) if not name.startswith("_")} == STEPS_OF.keys()
 
 
-@pytest.mark.loses_data_on_purpose  # without turns, a transaction waits after its deletion
 @pytest.mark.parametrize("size", ["sample", *marked(pytest.mark.release, ["all", "all without auto_create"])])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("kind", KINDS)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import logging
 from decimal import Decimal
 
 import pydantic
@@ -60,7 +59,7 @@ class Bank:
         @app.on("read", idempotent=True)
         async def read(request: Request) -> tuple[Decimal, int]:
             booked = [] if self.bookings is None else await self.bookings.of(request).page()
-            return accounts.of(request).state.balance, len(booked)
+            return accounts.of(request).view.balance, len(booked)
 
         self.open, self.read = open_, read
 
@@ -151,34 +150,6 @@ async def test_its_calls_count_once_however_late_it_is_repeated(cluster, caplog)
     await trio.sleep(140)
     assert [await other.node.call(bank.read, key) for key in ("ada", "fees")] == [(105, 1), (1, 0)]
     assert "once.ambiguous" not in [getattr(one, "event", "") for one in caplog.records]
-
-
-@BOTH
-async def test_it_writes_nothing_if_another_call_has_deleted_its_key(cluster, options, caplog):
-    app = Service("bank")
-    accounts = app.own_keys(int, one_at_a_time=False, **{"replicas": 0} | options)
-
-    @accounts.on_reminder("interest", once=True)
-    async def interest(request: Request, reminder: Reminder) -> None:
-        await request.node.call(close, "ada")
-        accounts.of(request).state += 5
-        await accounts.of(request).remind("interest", after=1)
-
-    @app.on("open", once=True)
-    async def open_(request: Request) -> None:
-        accounts.of(request).state = 100
-        await accounts.of(request).remind("interest", after=1)
-
-    @app.on("close", once=True)
-    async def close(request: Request) -> None:
-        await accounts.of(request).delete()
-
-    (one,) = await cluster.start(1, app)
-    await one.node.call(open_, "ada")
-    caplog.clear()
-    await trio.sleep(1.5)
-    assert [key async for key in one.node.keys(accounts)] == []
-    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
 
 
 def test_once_has_to_be_true_or_false():

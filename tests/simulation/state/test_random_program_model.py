@@ -29,21 +29,12 @@ def at(time, *steps, attempt=None, **fields):
     return Part(attempt or f"t{time}", list(steps), **(usual | fields))
 
 
-def reminded(meanwhile, *steps):
-    """Return the history of a reminder with ``once=True``, during which another call makes a step."""
-    return [
-        at(1, ADD, ("remind", *REMINDER)),
-        at(2, ("begins", REMINDER)),
-        at(3, meanwhile),
-        at(4, *steps, ("returns",), attempt="t2", reminder=REMINDER, is_transaction=True, end=float("inf")),
-    ]
-
-
 WRONG = {
     "a lost write": [at(1, ADD), at(2, EMPTY)],
     "a write that counts twice": [at(1, ADD, call="c"), at(2, ADD, call="c")],
     "an undone write that stays": [at(1, ADD, is_forbidden=True, excuse=Allowance.UNANSWERED), at(2, FULL)],
-    "a call that begins on a deleted state": [at(1, ADD, ("delete", 1)), at(2, FULL)],
+    "a call that begins on a deleted state": [at(1, ADD, ("delete",)), at(2, FULL)],
+    "an older call that sees a deleted state": [at(2, ADD, ("delete",)), at(3, FULL, attempt_tick=1)],
     "a state without its record": [
         at(1, ADD, ("put", 1, "a"), excuse=Allowance.UNANSWERED),
         at(2, FULL, ("page", [], ())),
@@ -56,10 +47,7 @@ WRONG = {
 EXCUSED = {
     Allowance.UNANSWERED: [at(1, ADD, excuse=Allowance.UNANSWERED), at(2, EMPTY)],
     Allowance.EXPIRY: [at(1, ADD), at(9, EMPTY)],
-    Allowance.SEES_DELETED_STATE: [at(2, ADD, ("delete", 2)), at(3, FULL, attempt_tick=1)],
-    Allowance.USES_OWN_DELETED_STATE: [at(1, ADD, ("delete", 1)), at(2, FULL, attempt="t1", attempt_tick=1)],
-    Allowance.REMINDER_OF_DELETED_KEY: [*reminded(("delete", 3), ADD), at(5, EMPTY)],
-    Allowance.REMINDER_DELETES_TOO_LATE: [*reminded(("forget", "slot"), ("delete", 4)), at(5, FULL)],
+    Allowance.USES_OWN_DELETED_STATE: [at(1, ADD, ("delete",)), at(2, FULL, attempt="t1", attempt_tick=1)],
 }
 
 

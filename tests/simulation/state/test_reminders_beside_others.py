@@ -59,7 +59,8 @@ class Bank:
             with trio.move_on_after(1):
                 async for _ in request.own.changes():
                     pass
-            request.own.state["fees"] += 1
+            async with request.own.turn():
+                request.own.state["fees"] += 1
 
         @keys.on_reminder("ring", shared=True)
         async def ring(request: Request, reminder: Reminder) -> None:
@@ -133,13 +134,13 @@ async def test_a_reminder_that_has_followed_a_busy_key_gets_to_save(cluster, cap
 
 @pytest.mark.loses_data_on_purpose
 @BOTH
-async def test_a_reminder_ends_beside_a_stream_that_keeps_the_turn_and_is_saved_after_it(cluster, caplog, durable):
+async def test_the_block_of_a_reminder_waits_for_a_stream_that_keeps_the_turn(cluster, caplog, durable):
     bank = Bank(durable=durable)
     node = await bank.start(cluster)
     async with node.open(bank.hold, "bank") as items:
         await trio.sleep(20)
         assert await node.call(bank.show, "bank") == {"ada": 10, "bob": 0, "fees": 0}
-        assert "has ended while a stream keeps the turn" in caplog.text
+        assert "state.unsaved" in events(caplog)
         assert [item async for item in items] == [0]
     await trio.sleep(1)
     assert await node.call(bank.show, "bank") == {"ada": 5, "bob": 5, "fees": 1}

@@ -218,10 +218,9 @@ def test_a_handler_with_once_cannot_be_shared() -> None:
         async def say(request: Request) -> None: ...
 
 
-@pytest.mark.parametrize("part", ["state", "view"])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.loses_data_on_purpose
-async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, part, durable):
+async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, durable):
     class Cart(pydantic.BaseModel):
         items: set[str] = {"tea", "milk"}
 
@@ -230,7 +229,7 @@ async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, part
 
     @shop.on("add", shared=True)
     async def add(request: Request, item: str) -> None:
-        getattr(carts.of(request), part).items.add(item)
+        carts.of(request).state.items.add(item)
 
     def logged():
         return [one.getMessage() for one in caplog.records if getattr(one, "event", "") == "shared.changed"]
@@ -241,4 +240,4 @@ async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, part
     for item in ("bread", "jam"):
         await one.node.call(add, "ada", item)
     (line,) = logged()
-    assert line.startswith(f"own.{part} of key 'ada' was changed while shop:add ran")
+    assert line.startswith("own.state of key 'ada' was changed while shop:add ran")

@@ -91,7 +91,7 @@ def test_a_new_key_without_capacity_is_refused_at_once_and_before_its_handler_ru
 @pytest.mark.quick
 def test_a_state_that_was_never_checkpointed_is_not_lost_when_the_memory_is_full(seed: int) -> None:
     async def scenario() -> None:
-        texts = Texts(idle=5.0)
+        texts = Texts(idle=5.0, sync=False)
         async with open_sim_cluster() as cluster:
             (first,) = await cluster.start(1, texts.service, state_memory=ROOM)
             for number in range(20):

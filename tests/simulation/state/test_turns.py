@@ -10,6 +10,7 @@ import trio
 from swimring.errors import CallError
 from swimring.service import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.state.in_turn import in_turn
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster, SimNode
@@ -25,6 +26,7 @@ class Accounts:
         self.background: trio.Nursery | None = None
 
         @self.service.on("add")
+        @in_turn
         async def add(request: Request, by: int) -> int:
             balances.of(request).state += by
             return balances.of(request).state

@@ -1,9 +1,8 @@
-"""Programs whose ``own`` or state object lives on in a room or a task. `test_law_of_writers.py` has the whole table."""
+"""Programs whose ``own`` or state object lives on in a room or a task."""
 
-import logging
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
@@ -11,10 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from swimring import CallError, NoSuchKey, OwnershipLost, Reminder, Reply, Request, Service
+from swimring import CallError, OwnershipLost, Reminder, Reply, Request, Service
 from swimring.ownership.activation import key_call
 from swimring.ownership.activation.idle_keys import EMPTY_FOR
-from swimring.ownership.isolation.stale_objects import Snapshot
 
 
 @dataclass
@@ -84,9 +82,18 @@ class Program:
         return self.server.node.ownership_statistics().scopes
 
 
+WRITES = {
+    "checkpoint": lambda own: own.checkpoint(),
+    "remind": lambda own: own.remind("ring", after=0),
+    "forget_reminder": lambda own: own.forget_reminder("ring"),
+    "delete": lambda own: own.delete(),
+}
+
+
 async def pin(request):
-    request.own.state.notes.append("old")
-    await request.own.checkpoint()
+    async with request.own.turn():
+        request.own.state.notes.append("old")
+        await request.own.checkpoint()
 
 
 async def drop(request):
@@ -105,99 +112,53 @@ async def spoil(request):
 async def tick(own):
     while True:
         await trio.sleep(0.05)
-        async with own.turn():
+        async with own.turn(save=False):
             own.state.ticks += 1
 
 
 # ------------------------------------------------------------------------------------ tasks that outlive their handler
 
 
-async def add_5(own):
-    own.state += 5
-
-
-async def set_5(own):
-    own.state = 5
-
-
-async def set_5_if_missing(own):
-    if not own.exists:
-        own.state = 5
-
-
-async def remind(own):
-    await own.remind("ring", after=60)
-
-
-@pytest.mark.loses_data_on_purpose
-@pytest.mark.parametrize(("write", "left"), [(add_5, None), (remind, None), (set_5, 5), (set_5_if_missing, 5)])
-async def test_a_task_creates_a_deleted_number_anew_unless_it_builds_on_it(cluster, caplog, write, left):
+@pytest.mark.parametrize("write", ["checkpoint", "remind", "forget_reminder", "delete"])
+@pytest.mark.parametrize("deleter", ["its handler", "a later call"])
+@pytest.mark.parametrize("kind", ["plain", "once"])
+async def test_a_task_does_not_take_back_a_deletion(cluster, kind, deleter, write):
     async def later(own):
         await trio.sleep(2)
-        await write(own)
-        await own.checkpoint()
+        with pytest.raises(OwnershipLost, match="deleted"):
+            await (checkpoint_in_turn(own) if write == "checkpoint" else WRITES[write](own))
+        refused.set()
 
-    async def begin(request):
-        request.own.state = 100
-        program.nursery.start_soon(later, request.own)
-
-    program = await Program(int, auto_create=False).start(cluster)
-    await program.call(begin)
-    await program.call(drop, "once")
-    await trio.sleep(3)
-    assert caplog.text.count("is left out") == (left is None)
-    with pytest.raises(NoSuchKey) if left is None else nullcontext():
-        assert await program.stored() == left
-
-
-@pytest.mark.parametrize("kind", ["plain", "once"])
-async def test_a_task_of_the_deleter_may_take_the_deletion_back(cluster, kind):
-    async def undo(own):
-        await trio.sleep(1)
-        await own.checkpoint()
-
-    async def close(request):
-        await request.own.delete()
-        program.nursery.start_soon(undo, request.own)
-
-    program = await Program().start(cluster)
-    await program.call(pin)
-    await program.call(close, kind)
-    await trio.sleep(2)
-    assert await program.stored() == Board(["old"])
-
-
-@pytest.mark.loses_data_on_purpose
-async def test_a_task_does_not_take_back_the_deletion_by_its_sibling(cluster):
-    async def after(seconds, write):
-        await trio.sleep(seconds)
-        await write()
+    async def checkpoint_in_turn(own):
+        async with own.turn():
+            await own.checkpoint()
 
     async def begin(request):
         await pin(request)
-        program.nursery.start_soon(after, 1, request.own.delete)
-        program.nursery.start_soon(after, 2, request.own.checkpoint)
+        program.nursery.start_soon(later, request.own)
+        if deleter == "its handler":
+            await request.own.delete()
 
+    refused = trio.Event()
     program = await Program().start(cluster)
-    await program.call(begin)
-    await trio.sleep(3)
+    await program.call(begin, kind)
+    if deleter == "a later call":
+        await program.call(drop)
+    await refused.wait()
     assert await program.stored() == Board()
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-async def test_a_task_is_not_refused_in_a_closed_key_if_it_has_nothing_to_store(cluster, is_deleted):
+async def test_a_task_gets_no_turn_in_a_closed_key(cluster):
     async def begin(request):
         kept.append(request.own)
-        if is_deleted:
-            request.own.state = Board()
-            await request.own.delete()
 
     kept = []
-    program = await Program(idle=5, auto_create=False).start(cluster)
+    program = await Program(idle=5).start(cluster)
     await program.call(begin)
     await trio.sleep(10)
     assert program.open_keys == 0
-    await (kept[0].forget_reminder("ring") if is_deleted else kept[0].checkpoint())
+    with pytest.raises(OwnershipLost):
+        await kept[0].forget_reminder("ring")
 
 
 async def test_a_handler_may_assign_a_constant_that_was_once_deleted(cluster):
@@ -219,7 +180,8 @@ async def test_no_task_of_a_room_takes_back_the_deletion_by_another(cluster):
     async def tasks(own):
         async def save():
             await trio.sleep(1.1)
-            await own.checkpoint()
+            async with own.turn():
+                await own.checkpoint()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(save)
@@ -237,8 +199,9 @@ async def test_no_task_of_a_room_takes_back_the_deletion_by_another(cluster):
 
 async def test_a_tick_during_a_deletion_does_not_start_the_key_over(cluster):
     async def close(request):
-        await request.own.delete()
-        await request.own.forget_reminder("clock")
+        async with request.own.turn():
+            await request.own.delete()
+            await request.own.forget_reminder("clock")
 
     program = await Program(task=tick, one_at_a_time=False).start(cluster)
     await program.call(pin)
@@ -247,135 +210,50 @@ async def test_a_tick_during_a_deletion_does_not_start_the_key_over(cluster):
     assert (await program.stored()).notes == []
 
 
-async def test_a_block_in_a_deleted_room_reads_a_new_state(cluster):
-    async def poll(request):
-        async for board in request.own.changes():
-            if board is None:
-                break
-        await trio.sleep(0.1)
-        async with request.own.turn():
-            seen.append(request.own.state)
-
-    seen = []
-    program = await Program(room=True).start(cluster)
-    await program.call(pin)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(program.call, poll)
-        await trio.sleep(1)
-        await program.call(drop)
-    assert seen == [Board()]
-
-
 @pytest.mark.parametrize("takes_room", [False, True])
-@pytest.mark.parametrize("assigns", [False, True])
-async def test_only_a_handler_with_the_object_of_a_deleted_room_is_refused(cluster, takes_room, assigns):
+async def test_a_guest_of_a_deleted_room_gets_no_turn(cluster, takes_room):
     async def write_late(request):
-        notes = list(program.rooms.of(request).board.notes) if takes_room else ["new"]
+        own = program.rooms.of(request).own if takes_room else request.own
         await trio.sleep(0.5)
-        if assigns:
-            request.own.state = Board()
-        request.own.state.notes += notes
-        await request.own.checkpoint()
+        async with own.turn():
+            own.state.notes.append("new")
 
     program = await Program(room=True, one_at_a_time=False).start(cluster)
     await program.call(pin)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drop_soon, program)
-        with pytest.raises(OwnershipLost) if takes_room else nullcontext():
+        with pytest.raises(OwnershipLost):
             await program.call(write_late)
-    assert await program.stored() == Board([] if takes_room else ["new"])
-
-
-@pytest.mark.parametrize("changes", [False, True])
-async def test_a_guest_of_a_deleted_room_may_forget_a_reminder_unless_it_changes_the_state(cluster, changes):
-    async def leave(request):
-        program.rooms.of(request)
-        await trio.sleep(0.5)
-        request.own.state.ticks += changes
-        await request.own.forget_reminder("clock")
-
-    program = await Program(room=True, one_at_a_time=False).start(cluster)
-    await program.call(pin)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(drop_soon, program)
-        with pytest.raises(OwnershipLost) if changes else nullcontext():
-            await program.call(leave)
     assert await program.stored() == Board()
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_a_room_stays_open_after_a_rollback_until_its_old_object_is_changed(cluster):
+@pytest.mark.parametrize("sync", [True, False])
+async def test_a_room_opens_anew_after_a_rollback_has_replaced_its_object(cluster, sync):
     async def change(request):
         program.rooms.of(request).board.ticks += 1
 
-    program = await Program(room=True).start(cluster)
-    with pytest.raises(CallError):
+    async def count(request):
+        return request.own.state.ticks
+
+    program = await Program(room=True, durable=False, replicas=0, sync=sync).start(cluster)
+    with suppress(CallError):
         await program.call(spoil)
-    await program.call(pin)
-    assert program.setups == 1
-    with pytest.raises(OwnershipLost):
-        await program.call(change, "shared")
-    await program.call(change)
-    assert (program.setups, await program.stored()) == (2, Board(["old"], ticks=1))
+    await program.call(change, "once")
+    assert (program.setups, await program.call(count)) == (2, 1)
 
 
-@pytest.mark.loses_data_on_purpose
-@pytest.mark.parametrize("keeps_part", [False, True])
-async def test_a_room_compares_its_old_object_only_while_it_has_a_part_of_it(cluster, monkeypatch, keeps_part):
-    async def overfill(request):
-        room = program.rooms.of(request)
-        room.notes = room.board.notes if keeps_part else []
-        del room.board
-        request.own.state.notes.append("x" * 600_000)
-
-    async def change(request):
-        program.rooms.of(request).notes.clear()
-
-    monkeypatch.setattr(logging.getLogger("swimring"), "propagate", False)  # a captured traceback keeps the object
-    program = await Program(room=True).start(cluster)
-    with pytest.raises(CallError):
-        await program.call(overfill)
-    await program.call(pin)
-    compared = []
-    has_changed = Snapshot.has_changed
-    monkeypatch.setattr(Snapshot, "has_changed", lambda snapshot: compared.append(True) or has_changed(snapshot))
-    with pytest.raises(OwnershipLost) if keeps_part else nullcontext():
-        await program.call(change)
-    assert bool(compared) == keeps_part
-
-
-@pytest.mark.loses_data_on_purpose
-async def test_a_room_may_assign_its_object_after_each_rollback(cluster):
-    def assigns(notes):
-        async def body(request):
-            board = program.rooms.of(request).board
-            board.notes = notes
-            request.own.state = board
-
-        return body
-
-    program = await Program(room=True).start(cluster)
-    for note in "a", "b":
-        with pytest.raises(CallError):
-            await program.call(assigns([None]))
-        await program.call(assigns([note]))
-    assert (program.setups, await program.stored()) == (1, Board(["b"]))
-
-
-@pytest.mark.parametrize("changes", [False, True])
-async def test_a_long_poll_in_a_ticking_room_saves_only_if_its_turn_has_changed_the_state(cluster, changes):
+async def test_a_long_poll_saves_what_its_blocks_have_changed_in_a_room(cluster):
     async def poll(request):
         room = program.rooms.of(request)
         request.own.changes()
         for _ in range(3):
             await trio.sleep(0.2)
             async with request.own.turn():
-                room.board.notes += ["seat"] * changes
+                room.board.notes.append("seat")
 
     program = await Program(task=tick).start(cluster)
     await program.call(poll)
-    stored = await program.stored()
-    assert (stored.notes, stored.ticks > 0) == (["seat"] * 3 * changes, changes)
+    assert (await program.stored()).notes == ["seat"] * 3
 
 
 async def test_a_long_poll_saves_what_it_has_changed_in_a_room_before_it_waits(cluster):
@@ -414,10 +292,7 @@ async def test_a_transaction_defers_the_writes_of_the_own_of_its_room(cluster, w
     async def fail(request):
         own = program.rooms.of(request).own
         own.state.notes.append("undone")
-        await {
-            "remind": lambda: own.remind("ring", after=0),
-            "forget_reminder": lambda: own.forget_reminder("ring"),
-        }.get(write, getattr(own, write))()
+        await WRITES[write](own)
         raise ValueError("declined")
 
     program = Program(room=True, one_at_a_time=has_turns)
@@ -547,21 +422,11 @@ async def test_only_a_deletion_drops_the_fields_that_an_old_program_does_not_kno
 # --------------------------------------------------------------------------------------------------------------- costs
 
 
-@pytest.mark.parametrize("kind", ["plain", "once"])
-async def test_a_handler_that_only_deletes_its_key_takes_no_snapshot(cluster, monkeypatch, kind):
-    program = await Program().start(cluster)
-    await program.call(pin)
-    snapshots = []
-    monkeypatch.setattr(type(program.keys.form), "snapshot", lambda *arguments: snapshots.append(arguments))
-    await program.call(drop, kind)
-    assert snapshots == []
-
-
 async def test_an_untyped_answer_is_copied_only_while_a_follower_runs(cluster, monkeypatch):
     async def read(request):
         return {"notes": request.own.state.notes}
 
-    program = Program(durable=False)
+    program = Program(durable=False, replicas=0, sync=False)
 
     @program.app.on("watch")
     async def watch(request: Request) -> AsyncIterator[int]:

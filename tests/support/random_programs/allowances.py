@@ -10,8 +10,6 @@ class Allowance(Enum):
         "guarantees.md",
         "If `checkpoint` was cancelled or raised an error, the next owner may or may not have that state.",
     )
-    NO_CHECKPOINT = "guarantees.md", "**Unsaved changes.** A crash of their node loses them."
-    BUDGET_EXCEEDED = "guarantees.md", "move to the next owner too, unless a handler exceeds that budget"
     FAILS_IN_A_FAULT = "guarantees.md", "A running call finishes, or fails with `maybe_executed`"
     HANDLER_RUNS_AGAIN = (
         "guarantees.md",
@@ -23,28 +21,13 @@ class Allowance(Enum):
         "It excludes streams that follow a key, and handlers with `confirmed=False`.",
     )
     REMINDER_RUNS_AGAIN = "state.md", "A reminder runs at least once."
-    INVALID_STATE = (
-        "state.md",
-        "If the handler does not correct the invalid state, the key reverts to its last checkpoint.",
-    )
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
         "state.md",
         "After deleting its key, a handler can still use `own.state`. "
         "What it does next decides whether the key comes back",
     )
-    SEES_DELETED_STATE = "state.md", "running handlers can read the old state until the deleting call ends"
-    HOLDS_OLD_OBJECT = "state.md", "If another call has deleted the key, changes to the old object are [refused]"
-    CHANGED_OLD_OBJECT = "state.md", "Earlier writes are refused, and so are changes to the old object."
-    FOLLOWER_WITHOUT_TURN = "state.md", "Otherwise another call's rollback can erase the write."
-    REMINDER_OF_DELETED_KEY = (
-        "state.md",
-        "If a call deletes the key while a reminder runs, that reminder stores nothing more.",
-    )
-    REMINDER_DELETES_TOO_LATE = (
-        "state.md",
-        "with `once=True` that goes on to delete the key: its deletion and its changes are rolled back.",
-    )
+    OLDER_THAN_A_DELETION = "state.md", "After a key is deleted, code that began earlier gets `OwnershipLost`"
     EARLY_RECORDS = (
         "records.md",
         "can also see another handler's `put` or `delete` just before that handler's `checkpoint()` returns.",

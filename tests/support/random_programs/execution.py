@@ -67,17 +67,10 @@ def _judge(application):
             for part in attempt.parts:
                 part.is_forbidden |= job.has_no_effect and not part.is_read
         is_direct = not (job.caller or job.slot)
-        if (
-            program.is_undisturbed
-            and is_direct
-            and not all(one.may_have_changed_old_object() for one in job.attempts[:-1])
-        ):
+        if program.is_undisturbed and is_direct and len(job.attempts) > 1:
             application.report(job.key, "runs again without a reason", job.name)
     for key, parts in application.parts.items():
-        excuse = _why_changes_may_be_lost(application, key)
         for part in parts:
-            if part.excuse is Allowance.NO_CHECKPOINT:
-                part.excuse = excuse
             if program.has_crashes and (part.is_read or part.does("begins")):
                 part.tick = 0  # it may have run at an owner that was being replaced, and count as earlier
             for _, item, runs in (step for step in part.steps if step[0] == "start"):
@@ -88,15 +81,6 @@ def _judge(application):
         model = Model(forget_after=application.services[key[0]].options.forget_after, allowed=application.allowed)
         if verdict := model.judge(parts):
             application.report(key, *verdict)
-
-
-def _why_changes_may_be_lost(application, key):
-    """Return the excuse for the changes of a key that have no checkpoint, if there is any."""
-    if application.program.has_crashes:
-        return Allowance.NO_CHECKPOINT
-    if application.program.faults and key in application.interrupted:
-        return Allowance.BUDGET_EXCEEDED
-    return Allowance.INVALID_STATE if any(part.does("spoil") for part in application.parts[key]) else None
 
 
 class _Mesh:
@@ -191,7 +175,7 @@ class _Scenario:
         if self.program.faults:
             return Allowance.FAILS_IN_A_FAULT in self.application.allowed
         if isinstance(error, OwnershipLost):
-            return job.handler.kind == "plain" and job.attempts[-1].may_have_changed_old_object()
+            return job.attempts[-1].is_older_than_a_deletion()
         return isinstance(error, HandlerFailed) and any(step.do == "spoil" for step in job.handler.steps)
 
     async def _read(self, node, key, kind, *, is_final=False):

@@ -68,15 +68,8 @@ class Key:
     records: frozenset = frozenset()
     last_id: int = 0
     reminders: frozenset = frozenset()
-    reminding: str = ""
-    """The attempt of a reminder that has begun last, unless another call has deleted the key since."""
-    deletion: tuple[str, int] | None = None
-    """The attempt that has deleted the key, and the tick.
-
-    The items and records of a deleted key are those that running handlers still see.
-    """
     deleter: str = ""
-    """The attempt that has deleted these items first. Only that one may change them, or bring them back."""
+    """The attempt that has deleted the key, while it is deleted. Only that one still sees its items and records."""
     since_deletion: frozenset = frozenset()
     """The kinds of steps since the deletion. A forgotten reminder and a change together bring the key back."""
     may_be_listed: bool = False
@@ -122,24 +115,20 @@ def _apply(key, part):
                 key.last_id = max(key.last_id, id_ if isinstance(id_, int) else 0)
             case "erase", id_:
                 key.records = _with(key.records, id_)
-            case "delete", tick:
-                reminding = key.reminding if key.reminding == part.attempt else ""
-                deleter = key.deleter if key.deletion else part.attempt
-                key = Key(key.items, reminding=reminding, deletion=(part.attempt, tick), deleter=deleter, used=key.used)
+            case ("delete",):
+                key = Key(key.items, deleter=part.attempt, used=key.used)
             case "remind", slot, data:
                 key.reminders = _with(key.reminders, slot, data)
-                key.deletion = None
+                key.deleter = ""
             case "forget", slot:
                 key.reminders = _with(key.reminders, slot)
             case ("checkpoint",):
-                key.deletion = None
-            case "begins", _:
-                key.reminding = part.attempt
+                key.deleter = ""
             case ("returns",):
                 key.reminders -= {part.reminder}
-        key.since_deletion = key.since_deletion | {step[0]} if key.deletion else frozenset()
+        key.since_deletion = key.since_deletion | {step[0]} if key.deleter else frozenset()
         if "forget" in key.since_deletion and key.since_deletion & {"add", "append", "put", "erase"}:
-            key.deletion = None
+            key.deleter = ""
     key.may_be_listed |= not part.is_read
     if part.attempt_tick < math.inf and part.end < math.inf:
         key.used = max(key.used, part.time)
@@ -153,32 +142,16 @@ class Model:
 
     def outcomes(self, key, part):
         """Yield each key that may follow if a part takes effect, or None."""
-        if part.reminder and (reason := _why_void(key, part)):
-            has_shown_effect = part.end < math.inf or any(step[0] == "start" and step[2] for step in part.steps)
-            if reason in self.allowed and not has_shown_effect:
-                yield key
-        elif key.deletion:
-            after = _apply(Key(reminding=key.reminding, used=key.used), part)
+        if key.deleter:
+            after = _apply(Key(used=key.used), part)
             yield key if after and part.is_read else after
-            yield from self._outcomes_on_deleted_state(key, part)
+            if key.deleter == part.attempt and Allowance.USES_OWN_DELETED_STATE in self.allowed:
+                yield _apply(key, part)
+                yield _apply(replace(key, records=frozenset(), last_id=0), part)  # they end with each write of it
         else:
             yield _apply(key, part)
             if not key.reminders and part.time - key.used >= self.forget_after - 0.01:
                 yield _apply(Key(), part)
-
-    def _outcomes_on_deleted_state(self, key, part):
-        deleter, tick = key.deletion
-        reason = Allowance.USES_OWN_DELETED_STATE if deleter == part.attempt else Allowance.SEES_DELETED_STATE
-        if reason not in self.allowed or part.attempt_tick > tick:
-            return
-        if not part.is_transaction:
-            if part.attempt != key.deleter and not all(step[0] in {*READS, "delete"} for step in part.steps):
-                return
-            without_records = replace(key, records=frozenset(), last_id=0)  # they end with each write of the deletion
-            yield _apply(key, part)
-            yield _apply(without_records, part)
-        elif not part.does("add", "append", "put", "delete", "remind", "forget", "start"):
-            yield _apply(key, part) and key
 
     def judge(self, parts):
         """Return None if a history is right; otherwise the kind of its anomaly, and a text."""
@@ -213,15 +186,6 @@ class Model:
             for part in reversed(_candidates(parts, done, left)):
                 stack += [(done | {part}, after) for after in self.outcomes(key, part) if after]
         return "no order", nearest[1]
-
-
-def _why_void(key, part):
-    """Return why a part of a reminder must store nothing; None if it is stored."""
-    if key.reminding != part.attempt:
-        return Allowance.REMINDER_OF_DELETED_KEY
-    if part.is_transaction and part.does("delete") and part.reminder not in key.reminders:
-        return Allowance.REMINDER_DELETES_TOO_LATE
-    return None
 
 
 def _candidates(parts, done, left):

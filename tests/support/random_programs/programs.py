@@ -1,7 +1,6 @@
 """A program is a value: services with their options, calls with the bodies of their handlers, and faults.
 
-Bodies keep the rules of the manual. Without turns, a handler with ``once=True`` changes its key only after its last
-await. Calls between keys go only to the service `INNER`, so they form no cycle.
+Bodies keep the law of the turn. Calls between keys go only to the service `INNER`, so they form no cycle.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ _CLUSTERS = (  # the number of nodes, the kinds of faults, and whether only dura
 )
 
 WRITES = "checkpoint", "delete", "remind", "forget"
-WAITS = "sleep", "call"
 _OF_RECORDS = "append", "put", "erase", "page"
 _WEIGHTS = {
     "append": 2, "put": 2, "erase": 2, "page": 1, "checkpoint": 2, "delete": 2, "remind": 4, "forget": 1, "start": 1,
@@ -194,7 +192,6 @@ class _KeyDrawer:
         rng = self.rng
         excluded = {
             **dict.fromkeys(_OF_RECORDS, not options.records),
-            "page": not (options.records and options.turns),
             "call": options.name == INNER or kind == "pure",
             "remind": depth > 1,
         }
@@ -204,8 +201,6 @@ class _KeyDrawer:
             names = ["add", *names[:2]]
         if self.is_slow and (kind in REMINDERS or rng.random() < 0.5):
             names = ["sleep", *names[:2]]
-        if kind in TRANSACTIONS and not options.turns:
-            names.sort(key=lambda do: do not in WAITS)
         if rng.random() < 0.22:
             names.append("fail" if kind in REMINDERS else rng.choice(["decline", "decline_if_odd"]))
         elif rng.random() < 0.04 and options.turns and not depth and "delete" not in names:

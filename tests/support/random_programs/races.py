@@ -1,11 +1,10 @@
 """Calls that overlap in one key add items, are undone, spoil the state, or pay all items out and delete the key.
 
-Items are conserved: each acknowledged one is paid out or left exactly once, and a declined one never. Unlike the
-sequential model, that rule also covers followers that change the state amid the transaction of another call. It also
-covers a room that keeps ``own`` and the state object, and tasks that add their item after their handler has ended.
+Items are conserved, without any exception: each acknowledged one is paid out or left exactly once, and a declined one
+never. The programs keep the law of the turn, but also keep the state or its parts in variables between their turns.
+Some have a room that keeps ``own`` and the state object, and tasks that add their item after their handler has ended.
 """
 
-import logging
 import random
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -15,10 +14,9 @@ from types import SimpleNamespace
 
 import trio
 
-from swimring import CallError, LocalProtocolError, OwnershipLost, Request, Service
+from swimring import CallError, OwnershipLost, Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 
-from .allowances import ALL, Allowance
 from .handlers import Anomaly, Declined
 from .state_types import KEPT, MAY_BE_REPLACED, Indexed, add_to, all_items
 
@@ -61,7 +59,7 @@ class Racer:
     uses_room: bool = False
     """Whether it takes ``own``, and the state that it holds, from the key's resource."""
     nursery: str = ""
-    """"service" or "room" if it leaves its change to a task there, whose checkpoint then counts as its answer."""
+    """"service" or "room" if it leaves its change to a task there, whose block then counts as its answer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,23 +79,20 @@ def draw_races(seed):
     kind = kinds[seed % len(kinds)]
     racers = []
     for key in range(KEYS):
-        spoils = turns and rng.random() < 0.3
+        spoils = rng.random() < 0.3
         acts = _ACTS | {("once", "close"): key % 2 * 2, ("plain", "close"): key % 2 * 2, ("plain", "spoil"): spoils * 2}
         for handler, act in rng.choices(list(acts), list(acts.values()), k=rng.randint(3, 8)):
             habits = {name for name, chance in _HABITS.items() if rng.random() < chance}
             waits = rng.choice(_WAITS), rng.choice(_WAITS)
-            if spoils:  # an invalid state goes back to the last checkpoint
-                habits.add("checkpoints")
             if handler == "once":
                 habits -= {"follows", "takes turn"}
-            if handler == "once" and not turns:  # it has to make its changes after its last await
-                habits.discard("in task")
-                waits = waits[0], 0
+            elif "follows" in habits or not turns:
+                habits.add("takes turn")
             # An assignment orphans what other calls hold, unless it is undone in place before they run.
-            if turns or act != "decline" or kind is Indexed:
+            if act != "decline" or kind is Indexed:
                 habits -= {"swaps pot", "assigns"}
             at = round(rng.uniform(0, 1.5), 2)
-            holds = rng.choice(["items", "pot", "state", "nothing"])
+            holds = rng.choice(["items", "pot", "nothing"])
             habits = tuple(sorted(habits))
             racers.append(Racer(key=str(key), at=at, handler=handler, act=act, holds=holds, waits=waits, habits=habits))
     return Races(seed=seed, kind=kind, turns=turns, durable=rng.random() < 0.6, racers=tuple(racers))
@@ -113,7 +108,6 @@ def draw_races_beyond_calls(seed):
         changes = {"uses_room": has_rooms and rng.random() < 0.6}
         if racer.act == "add" and rng.random() < 0.5:
             changes["nursery"] = rng.choice(["service", "room" if has_rooms else "service"])
-            changes["holds"] = rng.choice(["state", "nothing"])  # swimring does not notice a task that keeps a part
         racers.append(replace(racer, **changes))
     return replace(races, racers=tuple(racers), has_rooms=has_rooms)
 
@@ -123,15 +117,17 @@ async def _wait(seconds):
         await trio.sleep(seconds)
 
 
-def _hold(own, racer, room):
+async def _hold(own, racer, room):
+    """Return the container that a racer keeps for its item, or None."""
     if racer.holds == "nothing":
         return None
-    return room.state if racer.uses_room else own.state
+    async with own.turn():
+        state = room.state if racer.uses_room else own.state
+        return state.pots["a"] if racer.holds == "pot" else state.items
 
 
 async def _change(own, racer, item, room):
-    state = _hold(own, racer, room)
-    held = state.pots["a"] if racer.holds == "pot" else state.items if racer.holds == "items" else None
+    held = await _hold(own, racer, room)
 
     async def change():
         if "reads before" in racer.habits:
@@ -163,12 +159,8 @@ async def _change(own, racer, item, room):
 
 
 async def _close(own, racer, _item, _room):
-    state = own.state
     await _wait(racer.waits[0])
-    if racer.handler == "once":
-        await own.delete()
-        return all_items(state)
-    async with own.turn():  # without once=True, it has to read and delete in one turn
+    async with own.turn():
         state = own.state
         await own.delete()
         paid = all_items(state)
@@ -177,31 +169,16 @@ async def _close(own, racer, _item, _room):
 
 
 async def _spoil(own, _racer, _item, _room):
-    await own.checkpoint()
-    own.state.items.append(0.5)
-    await own.checkpoint()
-
-
-class _LeftOut(logging.Handler):
-    """Collects the keys of which a node has left out a write."""
-
-    def __init__(self):
-        super().__init__()
-        self.keys = set()
-
-    def emit(self, record):
-        if "left out" in record.getMessage():
-            self.keys.add(record.args[0])
+    async with own.turn():
+        own.state.items.append(0.5)
 
 
 class _Run:
-    def __init__(self, races, allowed):
+    def __init__(self, races):
         self.races = races
-        self.allowed = allowed
         self.outcomes = {}
         self.found = Counter()
         self.runs = Counter()
-        self.left_out = _LeftOut()
         self.outcomes_of_tasks = {}
         self.app = app = Service("races", errors=[Declined])
         keys = app.own_keys(races.kind, one_at_a_time=races.turns, durable=races.durable)
@@ -230,8 +207,9 @@ class _Run:
             if item not in self.outcomes_of_tasks:  # else the call is retried
                 self.outcomes_of_tasks[item] = "failed"
                 nursery = room.nursery if racer.nursery == "room" else background.of(request)
+                held = await _hold(own, racer, room)
                 with suppress(RuntimeError):  # that of a deleted room is closed
-                    nursery.start_soon(self._add_later, own, racer, item, _hold(own, racer, room))
+                    nursery.start_soon(self._add_later, own, racer, item, held)
             return []
 
         @app.on("stream")
@@ -245,13 +223,12 @@ class _Run:
         self.handlers = {name: app.on(name, once=name == "once")(race) for name in ("once", "plain")}
         self.handlers |= {"stream": stream, "left": left}
 
-    async def _add_later(self, own, racer, item, state):
+    async def _add_later(self, own, racer, item, held):
         await trio.sleep(0.01 + racer.waits[0])
-        with suppress(OwnershipLost, LocalProtocolError):  # another call may have left an invalid state
+        with suppress(OwnershipLost):
             async with own.turn():
-                add_to((own.state if state is None else state).items, item)
-                await own.checkpoint()
-                self.outcomes_of_tasks[item] = "acknowledged"
+                add_to(own.state.items if held is None else held, item)
+            self.outcomes_of_tasks[item] = "acknowledged"
 
     async def main(self):
         async with open_sim_cluster(rules=()) as cluster:
@@ -283,19 +260,14 @@ class _Run:
     def judge(self, item, racer):
         """Return the kind of the anomaly of one call, if it has any."""
         outcome = self.outcomes[item]
-        is_outside_turn = self.races.turns and "follows" in racer.habits and "takes turn" not in racer.habits
-        is_unsaved = is_outside_turn and "checkpoints" not in racer.habits
-        may_be_lost = is_unsaved and Allowance.FOLLOWER_WITHOUT_TURN in self.allowed
-        if racer.nursery:
-            may_be_lost = racer.nursery == "service" and racer.key in self.left_out.keys
         if self.found[item] > 1:
             return "doubled"
         if outcome == "declined" and self.found[item]:
             return "declined but kept"
-        if outcome == "acknowledged" and racer.act == "add" and not (self.found[item] or may_be_lost):
+        if outcome == "acknowledged" and racer.act == "add" and not self.found[item]:
             return "lost"
         acts = {one.act for one in self.races.racers if one.key == racer.key}
-        fears_undo = self.races.kind in MAY_BE_REPLACED or is_outside_turn
+        fears_undo = self.races.kind in MAY_BE_REPLACED or racer.nursery == "service"  # no call may run beside it
         has_reason = acts & {"close", "spoil"} or ("decline" in acts and fears_undo)
         if (outcome == "failed" or self.runs[item] > 1) and not has_reason:
             return "disturbed without a reason"
@@ -310,14 +282,9 @@ class _Run:
         return "\n".join(lines)
 
 
-def find_anomalies(races, allowed=ALL):
-    run = _Run(races, allowed)
-    logger = logging.getLogger("swimring.ownership")
-    logger.addHandler(run.left_out)
-    try:
-        run_simulation(run.main, seed=races.seed)
-    finally:
-        logger.removeHandler(run.left_out)
+def find_anomalies(races):
+    run = _Run(races)
+    run_simulation(run.main, seed=races.seed)
     return [
         Anomaly(("races", racer.key), kind, run.describe(item))
         for item, racer in enumerate(races.racers)

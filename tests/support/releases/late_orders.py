@@ -46,7 +46,7 @@ class Shop:
 
         @wallets.on("total", idempotent=True)
         async def total(request: Request) -> int:
-            return spent.of(request).state
+            return spent.of(request).view
 
         @wallets.on("close")
         async def close(request: Request) -> None:

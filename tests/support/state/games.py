@@ -112,7 +112,7 @@ class Game:
             assert rooms.of(request).events == ["setup", "open"]
             await trio.sleep(takes)
             rooms.of(request).guests.append(guest)
-            return request.own.state.points
+            return request.own.view.points
 
         async def run(request: Request) -> None:
             await self.handler(request)
@@ -194,7 +194,7 @@ class Game:
             await self.call(*call, **key)
 
     async def stored(self):
-        return await self.node.call(builtin_api.read_state, None, "game", b"k")
+        return await self.node.call(builtin_api.read_key, None, "game", b"k")
 
     @property
     def events(self):

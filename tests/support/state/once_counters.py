@@ -11,6 +11,7 @@ import trio
 from swimring.errors import CallError, NodeClosed
 from swimring.service import Request, Service
 from swimring.testing import UNKNOWN, Model, current_seed, dice, operation
+from tests.support.state.in_turn import in_turn
 
 if TYPE_CHECKING:
     import random
@@ -81,10 +82,9 @@ class OnceCounters:
             return len(own.state.added)
 
         @self.service.on("read", idempotent=True)
+        @in_turn
         async def read(request: Request) -> list[int]:
             own = self.owned.of(request)
-            if not own.kept:
-                await own.checkpoint()
             return own.state.added
 
         @self.service.on("look", idempotent=True, shared=True)

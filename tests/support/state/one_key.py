@@ -61,7 +61,7 @@ class OneKey:
         """Return the working state."""
 
         async def read(own):
-            return own.state.cents
+            return own.view.cents
 
         return await self.run(read)
 
@@ -79,8 +79,8 @@ class OneKey:
 
 
 async def _open_with_10(own):
-    own.state = Account(10)
-    await own.checkpoint()
+    async with own.turn():
+        own.state = Account(10)
 
 
 @asynccontextmanager

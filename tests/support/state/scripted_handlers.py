@@ -1,10 +1,8 @@
 """Handlers that are rows of words: each is a method of `Script`, or seconds to wait."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import trio
-
-GLOBAL = []
 
 
 class Declined(Exception):
@@ -14,20 +12,21 @@ class Declined(Exception):
 @dataclass
 class Account:
     cents: int = 0
-    pot: list[int] = field(default_factory=list)
 
 
 class Script:
-    def __init__(self, own, bookings, blocks):
+    def __init__(self, own, bookings):
         self.own = own
         self.bookings = bookings
-        self.blocks = blocks
         self.held = self.answer = None
 
     async def do(self, word):
         if word.startswith("task:"):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.do, word.removeprefix("task:"))
+        elif word.startswith("turn:"):
+            async with self.own.turn():
+                await self.do(word.removeprefix("turn:"))
         elif word[0].isdigit():
             await trio.sleep(float(word))
         else:
@@ -54,15 +53,6 @@ class Script:
     async def assign_held(self):
         self.own.state = self.held
 
-    async def hold_pot(self):
-        self.held = self.own.state.pot
-
-    async def fill_pot(self):
-        self.held.append(1)
-
-    async def swap_pot(self):
-        self.own.state.pot = []
-
     async def spoil(self):
         self.own.state.cents = 0.5
 
@@ -74,13 +64,6 @@ class Script:
 
     async def follow(self):
         self.own.changes()
-
-    async def turn(self):
-        await self.blocks.enter_async_context(self.own.turn())
-
-    async def audit(self):
-        GLOBAL.append(1)
-        self.answer = len(GLOBAL)
 
     async def decline(self):
         raise Declined

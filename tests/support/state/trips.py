@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from swimring import Reminder, Request, Service
+from tests.support.state.in_turn import in_turn
 
 
 @dataclass
@@ -33,6 +34,7 @@ class Trips:
             return trips.of(request).exists
 
         @app.on("show", idempotent=True)
+        @in_turn
         async def show(request: Request) -> Trip:
             return trips.of(request).state
 

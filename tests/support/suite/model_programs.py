@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-EVENTS = {"state.cannot_begin", "shared.stale"}
+EVENTS = {"state.cannot_begin"}
 _SUITE = Path(__file__).parents[2]
 _WATCHED = ("recipes/", "simulation/workflows/", "example")
 

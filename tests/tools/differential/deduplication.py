@@ -45,7 +45,7 @@ def table_outcomes(rng: random.Random) -> list[str]:
         now += rng.choice([0, 0, 0.1, 1, 20])
         call = draw_id(rng, step)
         try:
-            found = table.find(call, now=now, running=rng.choice([0, 0, 0, 5_999]))
+            found = table.find(call, now=now)
         except (AnswerForgotten, NoRoomForName) as error:
             lines.append(repr(error))
             continue

@@ -1,4 +1,4 @@
-"""Drawn races of calls in one key, for isolation, transactions and group commit.
+"""Drawn races of calls in one key, for turns, transactions and group commit.
 
 Each handler is a row of words: see `scripted_handlers.py`. In a durable key, handlers overlap by their waits. In a key
 with a replica, they overlap by their commits, which some give up. No two waits of a key end at the same time, and the
@@ -8,7 +8,6 @@ lines are sorted. So the outcomes do not depend on how the simulation draws its 
 from __future__ import annotations
 
 import random
-from contextlib import AsyncExitStack
 from typing import Any
 
 import trio
@@ -49,10 +48,9 @@ async def durable_races(seed: int) -> list[str]:
     bookings = accounts.records("bookings", int)
 
     async def handle(request: Request, words: str) -> tuple[int | None, int, int]:
-        async with AsyncExitStack() as blocks:
-            script = Script(accounts.of(request), bookings.of(request), blocks)
-            for word in words.removeprefix("once").split():
-                await script.do(word)
+        script = Script(accounts.of(request), bookings.of(request))
+        for word in words.removeprefix("once").split():
+            await script.do(word if word[0].isdigit() else f"turn:{word}")
         return script.answer, script.own.checkpoints, script.bookings.last_id
 
     once = app.on("once", once=True)(handle)
@@ -96,9 +94,9 @@ async def races_for_commits(seed: int) -> list[str]:
 
     async def call(key: str, number: int, access: Any, words: list[str], patience: float) -> None:
         async def handle(own: Any) -> int | None:
-            script = Script(own, None, None)
+            script = Script(own, None)
             for word in words:
-                await script.do(word)
+                await script.do(f"turn:{word}")
             return script.answer
 
         outcome: Any = "gives up"

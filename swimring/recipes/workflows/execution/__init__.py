@@ -29,8 +29,7 @@ A step's result is always held by some object until a commit has it, so that a m
     `Tries._unreleased`      then holds the name of the try, and calls `release` after the next checkpoint
     `OpenRun.results`        holds a result that was handed in, for an owner that cannot collect it from its node
 
-Other handlers of the key, such as that of a signal, run at any ``await``. One that fails may replace the state object:
-see `run_keys.py`. So no part of the state is kept in a variable over an ``await``.
+An execution takes the key's turn for each pass of its loop. Other handlers, such as that of a signal, run between them.
 """
 
 __all__: list[str] = []

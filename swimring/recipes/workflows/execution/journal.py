@@ -69,7 +69,7 @@ class Journal:
         Raises:
             Stuck: the records cannot be read, or some are missing.
         """
-        if after >= self._run.state.finished:
+        if after >= self._run.own.view.finished:
             return []
         try:
             page = await self._run.journal._read_some(after=after, limit=_PAGE)  # noqa: SLF001 - bounds the bytes
@@ -77,7 +77,7 @@ class Journal:
             raise Stuck(f"the journal cannot be read behind its entry {after}: {error}") from None
         # Records are numbered from 1. Going on behind a gap would run stored steps again.
         if not page or page[-1].id != after + len(page):
-            raise Stuck(f"the journal has lost entries behind number {after} of {self._run.state.finished}")
+            raise Stuck(f"the journal has lost entries behind number {after} of {self._run.own.view.finished}")
         entries = [record.value for record in page]
         self.last_outcome_at = entries[-1].ended
         if self.history is not None:

@@ -1,6 +1,7 @@
 """States with constraints and validators: each change is checked, and an unchanged state is not checked again."""
 
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
@@ -35,8 +36,9 @@ class Program:
 
     def __init__(self, kind, **options):
         async def apply(request: Request):
-            result = self._function(self.keys.of(request))
-            return await result if hasattr(result, "__await__") else result
+            async with nullcontext() if self.keys.one_at_a_time else request.own.turn():
+                result = self._function(self.keys.of(request))
+                return await result if hasattr(result, "__await__") else result
 
         self.app = Service("states")
         self.keys = self.app.own_keys(kind, durable=True, **options)
@@ -151,6 +153,7 @@ async def test_a_write_runs_a_validator_once_and_a_read_not_at_all(cluster, make
 
 
 @pytest.mark.parametrize("kind", ["plain", "idempotent"])
+@pytest.mark.usefixtures("no_turn_check")
 async def test_a_handler_that_writes_encodes_its_state_once_in_a_call(cluster, kind):
     class Part: ...
 
@@ -365,8 +368,9 @@ async def test_a_validator_that_changes_its_items_gets_copies_of_them_and_is_ref
 async def test_a_failed_transaction_keeps_what_a_task_has_changed_since_the_last_call(cluster):
     held = []
     program = await Program(model(NotNegative, 0)).start(cluster)
-    await program.call("once", lambda own: held.append(own.state))
-    held[0].visits = 1  # only the encoding before the transaction finds this
+    await program.call("once", held.append)
+    async with held[0].turn(save=False):
+        held[0].state.visits = 1  # only the encoding before the transaction finds this
     with pytest.raises(HandlerFailed):
         await program.set("value", -1)
     assert await program.get("visits") == 1

@@ -47,4 +47,7 @@ def too_large(state_size: int, reminders_size: int) -> LocalProtocolError:
     found = f"a state of {state_size} bytes"
     if reminders_size:
         found += f", and reminders of {reminders_size}"
-    return with_code(ErrorCode.TOO_LARGE, LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored"))
+    remedy = "keep what grows in records(), or spread it over more keys"
+    return with_code(
+        ErrorCode.TOO_LARGE, LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored: {remedy}")
+    )

@@ -31,7 +31,7 @@ class Keys:
 
     async def call(self, handle: Callable[[KeyState[Any]], Awaitable[object]]) -> None:
         async def run(own: KeyState[Any]) -> None:
-            self.found.append(own.state)
+            self.found.append(own.view)
             await handle(own)
 
         await self._node.ownership.run(self._owned, "k", run)
@@ -137,6 +137,10 @@ async def test_the_next_call_does_not_wait_for_a_handler_that_follows_the_key(
 ) -> None:
     seen: list[int | None] = []
 
+    async def write_in_turn(own: KeyState[int]) -> None:
+        async with own.turn():
+            await write(own)
+
     async def follow(own: KeyState[int]) -> None:
         changes = own.changes()
         while True:
@@ -144,10 +148,10 @@ async def test_the_next_call_does_not_wait_for_a_handler_that_follows_the_key(
 
     async with open_nodes("a") as (a,):
         keys = Keys(a, Service("kv").own_keys(int, one_at_a_time=one_at_a_time, replicas=0))
-        await keys.call(write)
+        await keys.call(write_in_turn)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keys.call, follow)
-            for handle in (delete, look, write):
+            for handle in (delete, look, write_in_turn):
                 await trio.testing.wait_all_tasks_blocked()
                 await keys.call(handle)
             await trio.testing.wait_all_tasks_blocked()

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 
-from swimring.ownership.isolation.memento import Memento
+from swimring.ownership.working_state.memento import Memento
 from tests.support.random_programs.state_types import KEPT, Attrs, Model, Plain, Sets, add_to
 
 

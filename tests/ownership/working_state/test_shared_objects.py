@@ -35,8 +35,10 @@ async def test_an_undo_under_a_follower_leaves_the_catalogue_alone(cluster, way)
     @app.on("watch")
     async def watch(request: Request) -> AsyncIterator[int]:
         own = carts.of(request)
+        if has_copy:
+            assert own.state  # so the rollback is made in place
         async for cart in own.changes():
-            yield len(own.state if has_copy else cart)
+            yield len(cart)
 
     async def raise_price():
         await trio.sleep(1)

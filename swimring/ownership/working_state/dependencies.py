@@ -1,20 +1,31 @@
-"""The interfaces through which isolation uses the code that stores a key. Nothing here waits.
+"""The interfaces through which the working state uses the code that stores a key. Nothing here waits.
 
-Isolation keeps the calls that overlap in one key from losing each other's changes when the key is deleted or rolled
-back. For that it queues writes, looks up the state to which a rollback returns, and takes back the changes of a call
-that has to fail. A change is stored in three stages:
+A change is stored in three stages:
 
-1. The handler changes the state object, or makes an edit. Isolation can still take these back.
+1. The handler changes the state object, or makes an edit. A rollback can still take these back.
 2. A write queues the state together with all edits so far.
 3. A commit stores the queued writes.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
+    from swimring.errors import Overloaded
     from swimring.state import Reminders
+
+
+class RunningTransaction(Protocol):
+    """A transaction whose handler runs, a `HandlerTransaction`."""
+
+    before: bytes
+    """The state at its beginning."""
+    keeper: Any
+    """The `DeferringKeeper` behind its ``own``."""
+
+    def refuse(self, before: bytes, refusal: Overloaded) -> None:
+        """Let the handler fail at its end, since it builds on refused writes."""
 
 
 class Writes(Protocol):
@@ -32,30 +43,17 @@ class Writes(Protocol):
     """The requests to start a workflow since the last write. The next write adds them to `reminders`, as timers."""
 
     @property
-    def is_settled(self) -> bool:
-        """Whether a crash would lose no write and no edit."""
-
-    @property
     def is_usable(self) -> bool:
         """Whether the key has a state on which a call may build.
 
         It has none while it is new, and from the write of a deletion until it gets a state again.
         """
 
-    def is_written(self, state: bytes) -> bool:
-        """Return whether the last write has ``state``, and all edits."""
-
     def begin_with(self, state: bytes) -> None:
         """Set the first state of a new or deleted key. It needs no write, as any owner could make it again."""
 
     def write(self, state: bytes) -> None:
         """Queue a write of ``state`` and of all edits."""
-
-    def delete(self) -> None:
-        """Queue the deletion of the state, the records and the reminders. Workflow starts outlast it."""
-
-    def set_reminders(self, reminders: Reminders) -> None:
-        """Let the next write have these reminders."""
 
     def only_starts(self, reminders: Reminders) -> Reminders:
         """Return those of ``reminders`` that start a workflow. Only these are allowed in a key without a state."""

@@ -3,14 +3,14 @@
 import pytest
 
 from swimring import LocalProtocolError, Service
-from swimring.ownership.isolation.shared_state import SharedState
+from swimring.ownership.working_state.working_state import WorkingState
 from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog
 
 
 def key_with(state):
-    key = SharedState(Service("pages").own_keys(bytes, replicas=0), "home", None)
+    key = WorkingState(Service("pages").own_keys(bytes, replicas=0), "home", None)
     key.log = WriteLog(None, None, NO_STATE, lambda _name: False)
-    key.set_state(state)
+    key.assign(state)
     return key
 
 
@@ -18,7 +18,6 @@ def test_the_queries_do_not_flag_an_invalid_state():
     key = key_with(10)
     with pytest.raises(LocalProtocolError):
         key.encoded()
-    assert not key.differs_from(b"other")
     assert not key.may_be_invalid
 
 
