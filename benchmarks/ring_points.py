@@ -1,4 +1,4 @@
-"""Measure the balance and the cost of a ring by its number of points per node, for docs/benchmarks.md.
+"""Measure the balance and the cost of a ring by its number of points per node.
 
 Run it from the root of the repository: ``python -m benchmarks.ring_points``. It takes half a minute; the
 shares are exact (lengths on the circle, no sampled keys) and the same on every machine, the times are of yours.

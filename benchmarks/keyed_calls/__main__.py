@@ -38,11 +38,11 @@ from .rounds import Plan, Row, bytecodes, processor_time, wall_time
 from .states import STATES
 
 TABLE = [
-    *("durable-write", "psycopg-write", "durable-write-closed", "durable-write-new", "psycopg-write-new"),
-    *("durable-write-hot", "durable-pure-hot", "durable-read", "psycopg-read"),
-    *("replicated-write", "redis-write", "casty-write", "replicated-read", "redis-read", "casty-read"),
+    *("durable-write", "psycopg-write", "durable-write-closed", "durable-write-hot", "durable-pure-hot"),
+    *("durable-read", "psycopg-read", "replicated-write", "redis-write", "replicated-read", "redis-read"),
 ]
 FURTHER_ROWS = [
+    *("durable-write-new", "psycopg-write-new", "casty-write", "casty-read"),
     *("durable-show", "durable-read-closed", "durable-checkpoint"),
     *("replicated-write-closed", "replicated-write-new", "redis-write-new", "casty-write-new"),
     *("replicated-checkpoint", "memory-write", "memory-checkpoint", "memory-delete"),
@@ -112,7 +112,7 @@ def main():
     )
     parser.add_argument("--rows", nargs="+", choices=TABLE + FURTHER_ROWS, metavar="ROW", help="of %(choices)s")
     parser.add_argument(
-        "--states", nargs="+", choices=STATES, default=["int", "valid1k", "data30k", "checked30k", "valid30k"]
+        "--states", nargs="+", choices=STATES, default=["valid1k", "data30k"]
     )
     parser.add_argument("--at-once", nargs="+", type=int, default=[1, 64])
     parser.add_argument("--meter", choices=METERS, default="time")

@@ -1,4 +1,4 @@
-"""Compare membership with Serf and with theory; this writes tables of docs/benchmarks.md.
+"""Compare membership with Serf and with theory.
 
 Run it from the root of the repository: ``python -m benchmarks.membership``. It takes some 25 minutes and then as
 long as the simulations do, see `benchmarks.membership_simulated`; with ``--rows G5,G7`` what these rows need and
