@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "de5912fa"
-"""The commit of release 0.14."""
+LAST_RELEASE = "c63ecc10"
+"""The commit of release 0.15."""
 
 
 def default_folder() -> Path:
