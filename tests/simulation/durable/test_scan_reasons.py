@@ -8,7 +8,7 @@ from swimring.ownership.reminders.due_pages import ASK_WITHIN, DuePages
 from swimring.ownership.reminders.due_scan import ScanReasons
 from swimring.placement import Rebalancer
 from tests.support.membership.member_table import Table, member
-from tests.support.releases.punctual_alarms import make_alarms
+from tests.support.state.punctual_alarms import make_alarms
 
 A, B, C = member("a"), member("b"), member("c")
 CORDONED = member("c", weight=0)

@@ -15,8 +15,8 @@ from swimring.rpc.deduplication import rules
 from swimring.state import RECEIPTS_LAST, CallAnswers
 from swimring.state.deduplication import table
 from swimring.testing import dice, open_sim_cluster, run_simulation
-from tests.support.releases.late_orders import Poor, Shop, outcomes
 from tests.support.state.durable_chats import PlainStorage, stored_records
+from tests.support.state.late_orders import Poor, Shop, outcomes
 
 
 def events(caplog, name):

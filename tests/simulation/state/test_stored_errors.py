@@ -7,8 +7,8 @@ import trio
 
 from swimring.ownership.deduplication.repeated_calls import Delivery
 from swimring.testing import run_simulation
-from tests.support.releases.late_orders import Poor, Shop
 from tests.support.simulation.settled_cluster import settled_cluster
+from tests.support.state.late_orders import Poor, Shop
 
 
 async def refused_while_the_owner_pauses(*, durable: bool) -> int:

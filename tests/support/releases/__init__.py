@@ -1,1 +1,1 @@
-"""Programs that earlier releases run too, and comparisons with those releases."""
+"""Programs that the previous release runs too, and the program of the stored samples."""

@@ -1,4 +1,4 @@
-"""Counters with followers, for any release. As a program it adds to some, and checks what their open streams deliver.
+"""Counters with followers. As a program it adds to some, and checks what their open streams deliver.
 
 For each byte on its standard input, the program writes one when every follower has got a further state.
 """

@@ -1,4 +1,4 @@
-"""Event streams without options, for any release that has records: two live pages, and a question that counts."""
+"""Event streams without options: two live pages, and a question that counts."""
 
 from collections.abc import AsyncIterator
 

@@ -1,4 +1,4 @@
-"""Counters in memory, with two replicas. Nodes of 4d231db5 can run this program."""
+"""Counters in memory, with two replicas."""
 
 from swimring import Request, Service
 

@@ -1,4 +1,4 @@
-"""Rooms whose lines reach the state only by the exit of their resource. It runs on release 0.12 and today."""
+"""Rooms whose lines reach the state only by the exit of their resource."""
 
 import re
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Workflows with several tasks, whose journals are in tests/compatibility/journals.
+"""Workflows with several tasks, whose journals are in tests/compatibility/samples/journals.
 
 As a program it begins so many runs of each kind, and prints their export when they wait for their signal. Run it with
 the Python of the release that is to write the journals: ``python stored_pools.py 6 > 0.8.jsonl``.

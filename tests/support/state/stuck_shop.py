@@ -1,4 +1,4 @@
-"""A program whose call hangs, and whose reminder ends its process while a file exists. Release 0.5 runs it too."""
+"""A program whose call hangs, and whose reminder ends its process while a file exists."""
 
 import os
 from collections import defaultdict

@@ -1,23 +1,13 @@
-"""Drawn classes whose defaults, aliases or setters could change a stored value. It runs with any release.
-
-As a script it prints what its release makes of the value of each seed, and of the rows that it reads from its input.
-"""
+"""Drawn classes whose defaults, aliases or setters could change a stored value."""
 
 import copy
 import dataclasses
-import json
-import logging
-import random
-import sys
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 import attrs
 import pydantic
 from pydantic import AliasChoices, AliasPath
-
-from swimring import Request, Serializer, Service, SwimringError, codec
-from swimring.service import contract_source
 
 NAMES = "abc"
 NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
@@ -102,37 +92,3 @@ def fields_of(value):
 
 def has_descriptor(value):
     return isinstance(vars(type(value)).get("b"), property)
-
-
-def unless_refused(function):
-    try:
-        return function()
-    except (SwimringError, ValueError):  # pydantic has no signature for some dataclasses with crossed aliases
-        return None
-
-
-def outcome(seed, foreign_row):
-    value = draw_value(random.Random(seed))
-    serializer = Serializer(type(value))
-    app = Service("s")
-
-    @app.on("put")
-    async def put(request: Request, value: type(value)) -> None: ...
-
-    def read(row):
-        return row and unless_refused(lambda: fields_of(serializer.load(bytes.fromhex(row))))
-
-    row = unless_refused(lambda: serializer.dump(value).hex())
-    argument = unless_refused(lambda: codec.encode(put.message((value,))).hex())
-    fixed = [
-        serializer.digest(value).hex(),
-        argument,
-        json.dumps(app.schema()),
-        unless_refused(lambda: contract_source(app)),
-    ]
-    return {"row": row, "own": read(row), "foreign": read(foreign_row), "fixed": fixed}
-
-
-if __name__ == "__main__":
-    logging.disable()
-    json.dump([outcome(seed, row) for seed, row in enumerate(json.load(sys.stdin))], sys.stdout)

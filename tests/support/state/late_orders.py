@@ -1,12 +1,7 @@
-"""Orders whose reminders call wallets and then wait for a bank. Release 0.3 can run this program.
-
-``python late_orders.py`` prints what two kinds of reminders get whose next call looks like their last one.
-"""
+"""Orders whose reminders call wallets and then wait for a bank."""
 
 from __future__ import annotations
 
-import json
-import logging
 from collections import Counter
 
 import trio
@@ -119,8 +114,3 @@ def outcomes(seed: int = 0) -> dict[str, int]:
         "polled a durable key": run_simulation(lambda: poll(durable=True), seed=seed),
         "polled a key in memory": run_simulation(lambda: poll(durable=False), seed=seed),
     }
-
-
-if __name__ == "__main__":
-    logging.disable(logging.CRITICAL)
-    print(json.dumps(outcomes()))  # noqa: T201 - the result of this program

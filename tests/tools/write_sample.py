@@ -1,0 +1,188 @@
+"""Let a release write its sample of stored data: ``python -m tests.tools.write_sample 0.16 COMMIT``.
+
+It needs PostgreSQL and MongoDB on the PATH. tests/compatibility/samples/README.md describes the files. This file also
+runs with the package of that release, so the functions import what only one side has.
+"""
+
+import multiprocessing
+import os
+import re
+import sqlite3
+import subprocess
+import sys
+import tarfile
+import tempfile
+from contextlib import closing
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+
+import trio
+
+ROOT = Path(__file__).parents[2]
+SETTINGS = {"name": "writer", "cluster": "shop", "listen": "127.0.0.1:0", "join": ["127.0.0.1:1"]}
+DEATHS_TO_PARK = 3
+
+# ------------------------------------------------------------------------------------- with the package of the release
+
+
+async def write_state_folder():
+    from swimring import open_node
+
+    async with open_node(state="state", **SETTINGS) as node:
+        await node.store.write("notes", b"kept")
+
+
+async def die_of_a_reminder(storage, is_first):
+    from swimring import open_node
+    from tests.support.releases import stored_shop as shop
+
+    async with open_node(*shop.services, storage=storage, **SETTINGS) as node:
+        await (node.call(shop.order_crash, "parked") if is_first else node.call(shop.show, "parked"))
+        await trio.sleep_forever()
+
+
+async def write_values(storage):
+    from swimring import open_node
+    from tests.support.releases import stored_shop as shop
+
+    async with open_node(shop.values, storage=storage, **SETTINGS) as node:
+        await node.call(shop.put_values, "all")
+        await node.call(shop.put_values, "saved by an older class")
+
+
+async def save_with_an_older_class(storage):
+    from swimring import Request, Service, open_node
+
+    @dataclass
+    class Values:
+        text: str
+
+    app = Service("values")
+    older = app.own_keys(Values, durable=True)
+
+    @app.on("edit")
+    async def edit(request: Request) -> None:
+        older.of(request).state.text = "edited"
+
+    async with open_node(app, storage=storage, **SETTINGS) as node:
+        await node.call(edit, "saved by an older class")
+
+
+async def write_the_rest(storage):
+    from swimring import open_node
+    from tests.support.releases import stored_shop as shop
+
+    if shop.RELEASE >= 10:
+        from swimring.ownership.expiry import clean_up
+
+        clean_up.SWEEP_INTERVAL = 1  # each sweep writes the watermarks of expiry
+    async with open_node(*shop.services, storage=storage, **SETTINGS) as node:
+        await node.call(shop.show, "parked")
+        for key, balance in ("ada", 1.5), ("bob", float("inf")), ("gone", 3):
+            await node.call(shop.open_account, key, "Oslo", balance)
+        await node.call(shop.plan, "ada")
+        for key in "guest", "member":
+            await node.call(shop.add_visit, key)
+        await shop.prices.put(node, "tea", Decimal("2.50"))
+        await shop.tags.add(node, "map", shop.Point(1.5, 2))
+        await shop.scores.add(node, "game", {"ada": 2, "bob": 1})
+        await shop.news.publish(node, "weather", "rain")
+        await shop.jobs.start(node, "report")
+        if shop.RELEASE >= 4:
+            for key, text in ("ada", "opened"), ("ada", "called"), ("gone", "opened"):
+                await node.call(shop.note, key, text)
+            await node.call(shop.open_account, "left", "Oslo", 4)
+            await node.call(shop.leave, "left")
+            for run_id in "waiting", "done":
+                await shop.order.start(node, run_id, "tea")
+            await shop.shipped.send(node, "done", "by post")
+            await shop.order.result(node, "done")
+        if shop.RELEASE >= 15:
+            await shop.speech.start(node, "failing")
+        await node.call(shop.close_account, "gone")
+        async with shop.locks.hold(node, "door"):
+            await trio.sleep(5)  # for the reminders, the job, the steps and the watermarks
+            for number in range(2 if shop.RELEASE >= 4 else 0):
+                await node.repeated_as(f"statement {number}").call(shop.statement, "payee")
+            if storage.endswith(".sqlite"):
+                await export(shop.services, str(node.me.address))
+            os._exit(0)  # so the lock stays held
+
+
+async def export(services, address):
+    async with await trio.open_file("export.jsonl", "wb") as file:
+        for service in services:
+            command = "state", "export", service.name, "--cluster", "shop", "--join", address
+            await trio.run_process([sys.executable, "-m", "swimring", *command], stdout=file.wrapped)
+
+
+def write_with_release(storage):
+    """Run each life of the node in a process of its own, since most of them end in a crash."""
+    release, lives = int(os.environ["WRITING_RELEASE"]), [(write_state_folder,)]
+    if release >= 3:
+        lives += [(die_of_a_reminder, storage, number == 0) for number in range(DEATHS_TO_PARK)]
+        lives += [(write_values, storage), (save_with_an_older_class, storage), (write_the_rest, storage)]
+    for life in lives:
+        process = multiprocessing.get_context("fork").Process(target=trio.run, args=life)
+        process.start()
+        process.join()
+        assert process.exitcode == 0, life
+
+
+# ---------------------------------------------------------------------------------------------- with today's package
+
+
+def write_sample(release, commit, postgres, mongodb):
+    from bson import json_util
+
+    from tests.compatibility.conftest import extract
+    from tests.support.databases.postgres_server import find_programs
+
+    def write_to(storage):
+        variables = os.environ | {
+            "PYTHONPATH": os.pathsep.join([str(package), str(ROOT)]),
+            "WRITING_RELEASE": str(minor),
+        }
+        subprocess.run([sys.executable, "-P", __file__, storage], cwd=sample, env=variables, check=True)
+
+    minor = int(release.removeprefix("0."))
+    with tempfile.TemporaryDirectory() as folder:
+        package, sample = extract(commit, Path(folder, "package"), "swimring"), Path(folder, "sample")
+        sample.mkdir()
+        if minor >= 7:
+            write_to(mongodb.url(name := mongodb.new_database()))
+            database = mongodb.client()[name]
+            collections = {
+                name: {"indexes": [*database[name].list_indexes()], "documents": [*database[name].find()]}
+                for name in database.list_collection_names()
+            }
+            dump = json_util.dumps(collections, json_options=json_util.CANONICAL_JSON_OPTIONS)
+            (sample / "mongodb.json").write_text(dump)
+        if minor >= 3:
+            name = postgres.new_database()
+            postgres.execute("CREATE SCHEMA postgres", database=name)  # tables outside `public` have a further row
+            write_to(postgres.url(name))
+            command = [find_programs() / "pg_dump", "--inserts", "--no-owner", postgres.url(name)]
+            dump = subprocess.check_output(command, text=True)
+            (sample / "postgresql.sql").write_text(re.sub(r"(?m)^\\.*", "", dump))  # without the commands of psql
+        write_to(str(sample / "shop.sqlite"))
+        if minor >= 3:
+            with closing(sqlite3.connect(sample / "shop.sqlite")) as database:
+                database.execute("PRAGMA wal_checkpoint")
+        with tarfile.open(ROOT / f"tests/compatibility/samples/{release}.tar.xz", "w:xz") as archive:
+            for path in sorted(sample.iterdir()):
+                archive.add(path, path.name)
+
+
+def main(release, commit):
+    from tests.support.databases.mongo_servers import run_mongodb
+    from tests.support.databases.postgres_server import run_postgres
+
+    with run_postgres(syncs=False) as postgres, run_mongodb() as mongodb:
+        mongodb.start_sharded()
+        write_sample(release, commit, postgres, mongodb)
+
+
+if __name__ == "__main__":
+    (write_with_release if "WRITING_RELEASE" in os.environ else main)(*sys.argv[1:])
