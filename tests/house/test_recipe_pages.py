@@ -37,18 +37,16 @@ def open_simulated_node(network: Any, *services: Any, **settings: Any) -> Any:
     return node_at(network, "a", *services, **settings)
 
 
-def run_first_program(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def run_program(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with open_simulated_network() as network:
             monkeypatch.setattr(swimring, "open_node", partial(open_simulated_node, network))
-            exec(compile(program[1], page.stem, "exec", dont_inherit=True), names)
+            exec(compile(source, "program", "exec", dont_inherit=True), names)
             with trio.move_on_after(200):  # a program with jobs goes on until it is stopped
                 await names["main"]()
 
-    program = re.search(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
-    assert program
-    assert program[1].endswith('if __name__ == "__main__":\n    trio.run(main)\n')
-    names: dict[str, Any] = {"__name__": page.stem}
+    assert source.endswith('if __name__ == "__main__":\n    trio.run(main)\n')
+    names: dict[str, Any] = {"__name__": "program"}
     run_simulation(main, seed=1)
 
 
@@ -56,5 +54,7 @@ def run_first_program(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_first_program_on_a_page_runs(
     page: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run_first_program(PAGES / f"{page}.md", monkeypatch)
+    program = re.search(r"```python\n(.*?)```", (PAGES / f"{page}.md").read_text(), re.DOTALL)
+    assert program
+    run_program(program[1], monkeypatch)
     assert capsys.readouterr().out.startswith(PRINTED[page])
