@@ -21,7 +21,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # tests/compatibility takes earlier releases from the history, and skips without it
+          fetch-depth: 0 # tests/compatibility takes the previous release from the history, and skips without it
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2 # for MongoDB and the newest Python
       - run: git config --system --add safe.directory '*'
@@ -40,4 +40,4 @@ jobs:
         with:
           python-version: "3.11"
       - run: pip install nox
-      - run: nox -s newest
+      - run: nox -s versions -- newest -m 'not slow'

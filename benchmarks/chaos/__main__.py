@@ -1,4 +1,4 @@
-"""Run one scenario: ``python -m benchmarks.chaos rolling``, or ``nox -s chaos -- rolling --quick``.
+"""Run one scenario: ``python -m benchmarks.chaos rolling``, or ``nox -s bench -- chaos rolling --quick``.
 
 It prints the figures with their targets. Failed calls and lost data fail the run; missed targets do not.
 
@@ -64,7 +64,7 @@ WHOLE = {
 
 
 def read_arguments() -> dict[str, Any]:
-    parser = argparse.ArgumentParser(prog="nox -s chaos --", description=__doc__)
+    parser = argparse.ArgumentParser(prog="nox -s bench -- chaos", description=__doc__)
     parser.add_argument("run", choices=RUNS)
     parser.add_argument("--quick", action="store_true", help="fewer keys and calls, and one round")
     parser.add_argument("--json", action="store_true", help="one object instead of a table")

@@ -1,4 +1,4 @@
-"""The generated functions of classes. tests/compatibility/test_same_values.py compares them with plain loops."""
+"""The generated functions of classes."""
 
 import enum
 import functools

@@ -96,7 +96,7 @@ class Load:
 
 
 async def main(name: str, seed: str) -> None:
-    zone = name[-1]  # it counts only while no node of 4d231db5 is there
+    zone = name[-1]
     async with (
         open_node(*SERVICES, name=name, zone=zone, cluster="rolled", listen="127.0.0.1:0", join=[seed]) as node,
         trio.open_nursery() as nursery,

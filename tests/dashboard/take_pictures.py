@@ -1,4 +1,4 @@
-"""Takes the pictures of the dashboard in docs/images, from real nodes of the examples: ``nox -s pictures``."""
+"""Takes the pictures of the dashboard in docs/images, from real nodes of the examples. It needs an idle machine."""
 
 import importlib
 import random

@@ -1,6 +1,6 @@
 """README's programs and a walk through ``swimring dev``.
 
-On Linux the commands run in both imitations. On another system, as in `nox -s laptops`, they run as they are.
+On Linux the commands run in both imitations. On another system, as in `tests.laptops`, they run as they are.
 """
 
 import asyncio

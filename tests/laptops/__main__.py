@@ -1,4 +1,4 @@
-"""Checks swimring on Windows under Wine, and on an imitation of macOS: ``nox -s laptops``.
+"""Checks swimring on Windows under Wine, and on an imitation of macOS: ``nox -s tool -- laptops``.
 
 It needs Debian on x86-64 with gcc and micromamba, and root if Wine is not installed yet.
 """
@@ -87,7 +87,7 @@ STEPS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="nox -s laptops --", description=__doc__)
+    parser = argparse.ArgumentParser(prog="nox -s tool -- laptops", description=__doc__)
     parser.add_argument("--beds", nargs="+", choices=BEDS, default=list(BEDS))
     parser.add_argument("--steps", nargs="+", choices=STEPS, default=list(STEPS))
     parser.add_argument("--folder", type=Path, help="keep the beds here, so that later runs need no step `bed`")

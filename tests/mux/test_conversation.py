@@ -1,6 +1,6 @@
 """Two sessions, a link that cuts, delays and breaks, and every use of a session in any order: the books balance.
 
-`nox -s fuzz -- --examples 2000` runs longer conversations than there is patience for in every run.
+`--examples 2000` runs longer conversations than there is patience for in every run.
 """
 
 from __future__ import annotations

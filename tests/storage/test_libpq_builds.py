@@ -1,4 +1,4 @@
-"""Faults that depend on the build of psycopg. `nox -s old_libpq` runs these tests with builds that have them."""
+"""Faults that depend on the build of psycopg. `nox -s postgres` runs these tests with builds that have them."""
 
 import ssl
 import subprocess

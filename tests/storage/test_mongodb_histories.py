@@ -1,6 +1,6 @@
 """Counters, records and searches on a sharded MongoDB stay linearizable while real processes fail.
 
-By default each shard has one member, which comes back. In `nox -s mongodb`, a shard has three and elects new primaries.
+By default each shard has one member, which comes back. With `--seeds 3`, a shard has three and elects new primaries.
 """
 
 # ruff: noqa: T201 - the progress of long runs

@@ -1,6 +1,6 @@
 """examples/carts: its tests pass on the repaired shop and find the bug of the naive one, under a few seeds here.
 
-`nox -s chaos` runs them under hundreds, `nox -s chaos -- --swimring-real` on processes.
+In examples/carts, `pytest --swimring-seeds 500` runs them under hundreds, and `--swimring-real` on processes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Failed calls, overlaps, stalls and restarts in an exploration.
 
-Each kind of fault has a test that needs it, and so has each clause of a verdict. tests/planted takes them out in turn.
+Each kind of fault has a test that needs it, and so has each clause of a verdict.
 """
 
 # ruff: noqa: ASYNC110, TID251 - these are programs as users write them

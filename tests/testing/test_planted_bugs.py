@@ -1,4 +1,4 @@
-"""Six programs with a planted bug, each from a seed that shows it. `nox -s chaos -- planted` searches from seed 0."""
+"""Six programs with a planted bug, each from a seed that shows it. benchmarks/chaos/planted searches from seed 0."""
 
 import shutil
 

@@ -1,8 +1,8 @@
 """Count how many drawn mutants of some files the quick tests kill: mutation testing with the operators of Cosmic Ray.
 
-    nox -s mutants -- recovery                                          a mechanism of mutants.toml
-    nox -s mutants -- recovery --only 3 17                              two of its mutants again
-    nox -s mutants -- swimring/ring --tests tests/ring                  other files
+    nox -s tool -- tools.mutants recovery                           a mechanism of mutants.toml
+    nox -s tool -- tools.mutants recovery --only 3 17               two of its mutants again
+    nox -s tool -- tools.mutants swimring/ring --tests tests/ring   other files
 
 The seed draws places, and then one change for each place, so an operator with many replacements gets no more weight.
 Annotations and decorators are left alone, since most changes there do nothing, and a change that does not compile is

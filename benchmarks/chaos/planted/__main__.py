@@ -1,4 +1,4 @@
-"""Search for planted bugs: ``nox -s chaos -- planted``.
+"""Search for planted bugs: ``nox -s bench -- chaos.planted``.
 
 The first table has the power of the search: the processor time in which an exploration, and a sweep, find each of 16
 bugs. The run fails if both miss more than two bugs.
@@ -78,7 +78,7 @@ def try_bug(name: str, folder: Path, *, first_seed: int, mended_seeds: int) -> l
 
 def main() -> int:
     """Try the chosen bugs; return 1 if one misses a target."""
-    parser = argparse.ArgumentParser(prog="nox -s chaos -- planted", description=__doc__)
+    parser = argparse.ArgumentParser(prog="nox -s bench -- chaos.planted", description=__doc__)
     names = [*BUGS, *PROGRAMS, "carts", "verdicts"]
     parser.add_argument("--only", choices=names, default=names, nargs="+", help="the bugs to try, by default all")
     parser.add_argument("--no-twins", action="store_true", help="leave out the mended programs of the first table")

@@ -1,4 +1,4 @@
-"""Whole nodes with the setting ``large_metadata``. tests/compatibility/test_rolled_manifests.py has real old nodes."""
+"""Whole nodes with the setting ``large_metadata``."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""No key opens without the newest copy, or beside another lease. `nox -s simulate -- claims` runs the long sweep.
+"""No key opens without the newest copy, or beside another lease. `--seeds 20` makes a sweep.
 
 tests/support/claims has the oracle and the scenarios.
 """

@@ -1,4 +1,4 @@
-"""No orderly deploy loses an acknowledged write. `nox -s simulate -- ledger` runs the long sweep.
+"""No orderly deploy loses an acknowledged write. `--seeds 200` runs the long sweep.
 
 tests/support/deploys has the ledger, the operations, and what a seed draws.
 """

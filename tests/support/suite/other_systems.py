@@ -1,7 +1,7 @@
 """The plugin that fits the suite to macOS and Windows. On Linux it does nothing.
 
 The suite is written for Unix. Windows runs the tests of `ON_WINDOWS`, and skips the others with a reason.
-`nox -s laptops` checks these lists.
+`nox -s tool -- laptops` checks these lists.
 """
 
 import os
