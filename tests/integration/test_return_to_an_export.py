@@ -1,8 +1,5 @@
 """An operator returns a service to an export whose reminder has run since."""
 
-from collections import Counter
-
-import pytest
 import trio
 
 from swimring import Reminder, Request, Service, open_node
@@ -16,12 +13,10 @@ class Bank:
         wallets = app.own_keys(int, durable=True)
         books.own_keys(int, durable=True)
         delivered, self.deliveries = trio.open_memory_channel(10)
-        self.runs = Counter()
 
         @books.on("book", once=True)
         async def book(request: Request) -> None:
             request.own.state += 1
-            self.runs["book"] += 1
 
         @app.on("credit", once=True)
         async def credit(request: Request, coins: int) -> int:
@@ -30,7 +25,6 @@ class Bank:
 
         @app.on("pay", once=True)
         async def pay(request: Request) -> None:
-            self.runs["pay"] += 1
             await request.own.remind("deliver", after=0)
 
         @wallets.on_reminder("deliver")
@@ -51,28 +45,24 @@ class Bank:
         return call_id
 
 
-@pytest.mark.parametrize("is_empty", [True, False])
-async def test_an_empty_storage_repeats_a_transfer_and_replacing_warns_but_repeats_nothing(run, tmp_path, is_empty):  # noqa: F811
+async def test_replacing_is_refused_and_an_empty_storage_repeats_the_transfer(run, tmp_path):  # noqa: F811
     async def state(*words):
         options = "--join", str(node.me.address), "--within", str(HANGS)
-        status, out, err = await trio.to_thread.run_sync(run, "state", *words, *options)
-        assert status == 0, err
-        return out, err
+        return await trio.to_thread.run_sync(run, "state", *words, *options)
 
     bank = Bank()
     file = tmp_path / "wallets.jsonl"
     with trio.fail_after(HANGS):
         async with bank.open_paused(tmp_path / "used.sqlite") as node:
             await node.call(bank.credit, "bob", 100)
-            await node.repeated_as("order 1", age=0).call(bank.pay, "ada")
-            file.write_text((await state("export", "wallets"))[0])
+            await node.call(bank.pay, "ada")
+            file.write_text((await state("export", "wallets"))[1])
             call_id = await bank.deliver(node)
-        async with bank.open_paused(tmp_path / ("empty.sqlite" if is_empty else "used.sqlite")) as node:
-            _, warning = await state("import", str(file), "--replace")
+            status, _, refusal = await state("import", str(file), "--replace")
+            assert status
+            assert "import into an empty storage without --replace" in refusal
+            assert await node.call(bank.credit, "bob", 0) == 130
+        async with bank.open_paused(tmp_path / "empty.sqlite") as node:
+            assert (await state("import", str(file)))[0] == 0
             assert await bank.deliver(node) == call_id
-            if is_empty:
-                assert (await node.call(bank.credit, "bob", 0), warning) == (130, "")
-            else:
-                await node.repeated_as("order 1", age=0).call(bank.pay, "ada")
-                assert bank.runs == {"pay": 1, "book": 1}
-                assert "empty storage" in warning
+            assert await node.call(bank.credit, "bob", 0) == 130

@@ -17,8 +17,7 @@ async def wait_for_job(node, name, condition):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--replace",)])
-async def test_each_recipe_moves_from_sqlite_to_postgresql(postgres, tmp_path, run, options):  # noqa: F811
+async def test_each_recipe_moves_from_sqlite_to_postgresql(postgres, tmp_path, run):  # noqa: F811
     async def state(node, *arguments):
         status, out, err = await trio.to_thread.run_sync(run, "state", *arguments, "--join", str(node.me.address))
         assert status == 0, err
@@ -40,7 +39,7 @@ async def test_each_recipe_moves_from_sqlite_to_postgresql(postgres, tmp_path, r
     async with open_nodes(1, *app, storage=postgres.url(postgres.new_database()), name="new") as (node,):
         for name in ("report", "migration"):
             await wait_for_job(node, name, lambda _planned: True)
-        counts = json.loads(await state(node, "import", str(tmp_path / "all.jsonl"), "--json", *options))
+        counts = json.loads(await state(node, "import", str(tmp_path / "all.jsonl"), "--json"))
         assert (counts["skipped"], counts["errors"]) == (0, 0)
         assert await prices.get(node, "tea") == 7
         assert await tags.members(node, "post") == {"trio"}

@@ -11,7 +11,7 @@ import pytest
 
 from swimring import ConfigError
 from swimring.admin.inspection.state_file import End, Header, StateLine, to_document
-from swimring.cli.data.shared_keys import refuse_shared_keys
+from swimring.cli.data.replacement import check_replacement
 from swimring.cli.data.state import import_states, read_export
 from swimring.codec import encode
 from tests.support.system.windows_pipes import open_as_on_windows
@@ -54,6 +54,6 @@ def test_two_services_with_one_key_are_refused_before_any_node_is_asked(given, o
 @pytest.mark.parametrize("second", [export_of("europe", "cy"), export_of("asia", "ada")], ids=["merge", "repetition"])
 def test_any_other_file_is_read_whole_after_the_check(given, second):
     file = given(export_of("asia", "ada", "bob") + second)
-    with read_export(file, check=partial(refuse_shared_keys, "wallets")) as (first, lines):
+    with read_export(file, check=partial(check_replacement, "wallets")) as (first, lines):
         assert first.service == "asia"
         assert [type(line) for _, line in lines] == [StateLine, StateLine, End, Header, StateLine, End]
