@@ -7,7 +7,8 @@ import trustme
 from swimring import StorageError
 from swimring.ownership.durable import storage_client
 from swimring.storage import location, open_storage
-from swimring.storage.mongodb import connection
+from swimring.storage.database_copy import copy_database
+from swimring.storage.mongodb import connection, tables
 from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb, wait_for
 
 pytestmark = ON_MONGODB
@@ -29,6 +30,18 @@ async def failure_of(storage, monkeypatch, *, once_it_has_seen):
     with pytest.raises(StorageError) as caught:
         await client.run("check", 1, lambda: storage.fences(KEYS))
     return caught.value.reason
+
+
+async def test_a_backup_ends_if_the_server_does_not_answer_a_read_in_time(servers, monkeypatch, tmp_path):
+    servers.initiate("a", servers.add_set("a"))
+    async with open_storage(servers.url(at="a0"), cluster="c"):
+        pass
+    monkeypatch.setattr(tables, "OPERATION_WITHIN", 2.0)
+    with (
+        servers.failing("a0", "find", blockConnection=True, blockTimeMS=6_000),  # the block ends only after that
+        pytest.raises(StorageError),
+    ):
+        await copy_database(servers.url(at="a0"), str(tmp_path / "backup.sqlite"))
 
 
 async def test_a_set_with_an_arbiter_is_waited_for_warned_of_and_explained(servers, monkeypatch, caplog):
