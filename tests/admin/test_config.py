@@ -248,7 +248,7 @@ def test_a_port_or_a_name_may_be_a_number_in_the_file(folder: Path, run: Run) ->
 
 
 @pytest.mark.parametrize(
-    ("file", "storage", "warns"),
+    ("file", "storage", "is_refused"),
     [
         ("etc/swimring.toml", "links.sqlite", True),
         ("etc/swimring.toml", "sqlite:///links.sqlite", True),
@@ -259,11 +259,27 @@ def test_a_port_or_a_name_may_be_a_number_in_the_file(folder: Path, run: Run) ->
         ("etc/swimring.toml", "postgresql://db/links", False),
     ],
 )
-def test_a_relative_storage_in_a_file_of_another_folder_is_a_warning(folder, run, caplog, file, storage, warns):
+def test_a_relative_storage_in_a_file_of_another_folder_is_refused(folder, run, file, storage, is_refused):
     (folder / "etc").mkdir()
     (folder / file).write_text(f'storage = "{storage}"')
-    assert run("config", "check", "--config", file)[0] == 0
-    assert (f"means {folder / 'links.sqlite'}" in caplog.text, bool(caplog.text)) == (warns, warns)
+    status, _, err = run("config", "check", "--config", file)
+    assert (bool(status), f"means {folder / 'links.sqlite'}" in err) == (is_refused, is_refused)
+
+
+@pytest.mark.parametrize("value", ["east  # the second rack", " # set this", "\"east\" # it's Bob's", "east\t#2"])
+def test_a_comment_behind_a_variable_is_refused(value):
+    with pytest.raises(ConfigError, match=r"SWIMRING_LISTEN: .* on a line of its own, or quote"):
+        settled(environment={"SWIMRING_LISTEN": value})
+
+
+@pytest.mark.parametrize("value", ['"rack #2"', "postgresql://ada:#1@db/shop", r"host=db password='it\'s #1'"])
+def test_a_number_sign_in_quotes_or_within_a_word_is_no_comment(value):
+    assert settled(environment={"SWIMRING_LISTEN": value})["listen"][0] == value.strip('"')
+
+
+def test_the_secret_may_have_the_comments_of_a_secret_file():
+    text = f"# rotated in May\n{SECRET}  # primary"
+    assert settled(environment={"SWIMRING_SECRET": text})["secret"][0] == text
 
 
 SPELLINGS = {

@@ -127,4 +127,4 @@ async def test_the_services_of_one_cluster_can_have_a_database_each(tmp_path):
         assert await first.call(restock, "k") == await second.call(order, "k") == 1
     for name in ("orders", "stock"):
         with closing(sqlite3.connect(tmp_path / f"{name}.sqlite")) as database:
-            assert database.execute("SELECT service FROM swimring_states").fetchall() == [(name,)]
+            assert database.execute("SELECT service FROM swimring_states WHERE service > ''").fetchall() == [(name,)]

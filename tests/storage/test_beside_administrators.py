@@ -127,8 +127,8 @@ trio.run(main)
 
 
 @pytest.mark.skipif(not shutil.which("unshare"), reason="it needs the mounts of Linux")
-@pytest.mark.parametrize(("mounted", "warns"), [("my data/shop.sqlite", True), ("my data", False)])
-def test_an_sqlite_file_that_is_mounted_alone_opens_with_a_warning(tmp_path, mounted, warns):
+@pytest.mark.parametrize(("mounted", "is_refused"), [("my data/shop.sqlite", True), ("my data", False)])
+def test_an_sqlite_file_that_is_mounted_alone_is_refused(tmp_path, mounted, is_refused):
     (file := tmp_path / "my data/shop.sqlite").parent.mkdir()
     file.touch()
     script = 'mount --bind "$0" "$0" || exit 77; exec "$@"'
@@ -136,4 +136,4 @@ def test_an_sqlite_file_that_is_mounted_alone_opens_with_a_warning(tmp_path, mou
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode == 77 or done.stderr.startswith("unshare:"):
         pytest.skip("this user may not mount")
-    assert (done.returncode, "mount its folder" in done.stderr) == (0, warns), done.stderr
+    assert (done.returncode, "mount its folder" in done.stderr) == (is_refused, is_refused), done.stderr

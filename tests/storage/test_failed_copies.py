@@ -7,9 +7,11 @@ import stat
 from contextlib import ExitStack, closing
 from functools import partial
 
+import psycopg
 import pytest
 
 from swimring import ConfigError, Fence, Service, StorageError, open_node
+from swimring.node import check_settings, check_storage
 from swimring.storage import Save, database_copy, open_storage
 from swimring.storage.database_copy import copy_database
 
@@ -71,19 +73,24 @@ async def test_the_target_of_a_failed_copy_is_no_source_until_it_is_filled(sourc
     assert await copy_database(existing, restored) == ONE_KEY
 
 
-async def test_a_node_warns_of_a_failed_copy_until_it_is_repeated(source, existing, caplog):
+@pytest.mark.parametrize("remedy", ["copy", "drop"])
+async def test_a_node_refuses_a_failed_copy_until_it_is_repeated_or_given_up(source, existing, remedy):
     app = Service("shop")
     app.own_keys(int, durable=True)
-
-    async def warnings_after_a_start():
-        async with open_node(app, listen="127.0.0.1:0", join=[], storage=existing):
-            return logged(caplog, "storage.incomplete")
-
     await fail_to_copy(source, existing)
-    [warning] = await warnings_after_a_start()
-    assert "DROP TABLE swimring_incomplete_copy" in warning
-    await copy_database(source, existing)
-    assert await warnings_after_a_start() == [warning]
+    with pytest.raises(ConfigError, match="a copy into this database has not ended"):
+        await check_storage(check_settings((app,), storage=existing))
+    with pytest.raises(ConfigError, match="a copy into this database has not ended") as refusal:
+        async with open_node(app, listen="127.0.0.1:0", join=[], storage=existing):
+            pass
+    if remedy == "copy":
+        assert await copy_database(source, existing) == ONE_KEY
+    else:
+        with closing(psycopg.connect(existing) if "://" in existing else sqlite3.connect(existing)) as database:
+            database.execute(refusal.value.allowed.rpartition(": ")[2])
+            database.commit()
+    async with open_node(app, listen="127.0.0.1:0", join=[], storage=existing):
+        pass
 
 
 async def test_the_log_names_a_new_file_as_the_user_has(source, tmp_path, caplog):

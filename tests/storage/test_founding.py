@@ -57,10 +57,12 @@ async def test_a_new_first_service_is_refused_with_expect_and_the_named_flag_kee
     assert await send_once(storage, [blog, mail], named, named) == 2
 
 
-async def test_a_second_program_with_a_service_of_the_same_name_starts_in_one_database(tmp_path):
+async def test_a_second_program_with_a_service_of_the_same_name_has_to_name_its_cluster(tmp_path):
     storage = tmp_path / "mail.sqlite"
     assert await send_once(storage, [shop, mail], ALONE) == 1
-    assert await send_once(storage, [blog, mail], PAIR, PAIR) == 1
+    assert "give --cluster blog to go on without them" in await send_once(storage, [blog, mail], PAIR, PAIR)
+    named = PAIR | {"cluster": "blog"}
+    assert await send_once(storage, [blog, mail], named, named) == 1
 
 
 async def test_a_node_that_joins_a_running_cluster_is_not_refused(tmp_path):

@@ -169,3 +169,17 @@ async def test_a_node_without_durable_keys_opens_no_file(tmp_path):
     app.own_keys(int, replicas=0)
     async with open_node(app, listen="127.0.0.1:0", join=["127.0.0.1:1"], storage=tmp_path / "new/states.sqlite"):
         assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("name", ["<dbname>", "${DB}", "$DB", "%DB_NAME%", "{{db}}", "shop-<stage>", "None"])
+@pytest.mark.parametrize("server", ["mongodb://db/", "mongodb+srv://ada:s3cr3t@db/", "postgres://db/", "sqlite:///"])
+def test_a_placeholder_in_a_url_is_refused_unless_it_is_encoded(server, name):
+    with pytest.raises(ConfigError, match="was not replaced by its value") as refusal:
+        check_location(server + name)
+    assert "s3cr3t" not in str(refusal.value)
+    check_location(server + "".join(f"%{byte:02X}" for byte in name.encode()))
+
+
+@pytest.mark.parametrize("url", ["postgres://ada:${x}<y>@db/shop?options=$user", "mongodb://db/%C3%A4pfel%20shop"])
+def test_passwords_options_and_escapes_are_no_placeholders(url):
+    check_location(url)

@@ -12,6 +12,7 @@ import trio
 from swimring import ConfigError, Fence, StorageError
 from swimring.storage import Save, database_copy, open_storage
 from swimring.storage.database_copy import copy_database
+from swimring.storage.postgres import timelines
 from tests.support.databases.fail_over import replicated  # noqa: F401 - a fixture
 from tests.support.databases.postgres_server import PASSWORD, find_pooler, find_programs, run_postgres
 from tests.support.suite.hanging import HANGS
@@ -112,6 +113,25 @@ async def test_a_node_refuses_an_old_primary_that_has_started_again_and_follows_
         first.execute("SELECT pg_promote()")
         await store(storage, 101)
     assert first.execute("SELECT content FROM swimring_states") == [(b"101",)]
+
+
+async def test_a_starting_node_passes_over_an_old_primary(replicated):
+    await store_at(replicated.url, 10)
+    await replicated.switch_over("crash")
+    await store_at(replicated.url, 100)
+    replicated.primary.start()
+    async with open_storage(replicated.url, cluster="shop") as storage:
+        assert await read(storage) == 100
+
+
+async def test_a_silent_standby_does_not_hold_a_start_up(replicated, monkeypatch):
+    monkeypatch.setattr(timelines, "COMPARE_WITHIN", 0.2)
+    await store_at(replicated.url, 10)
+    replicated.primary.configure("synchronous_standby_names", "")
+    replicated.standby.freeze()
+    with trio.fail_after(HANGS):
+        async with open_storage(f"{replicated.url}&connect_timeout=3600", cluster="shop") as storage:
+            assert await read(storage) == 10
 
 
 async def test_a_copy_and_the_manuals_dump_read_the_new_primary(replicated, url, tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from swimring.identity import Address, is_loopback
-from swimring.storage import check_default_location, default_location
+from swimring.storage.cluster_names import default_location, read_default_files
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,8 +20,7 @@ def with_default_storage(settings: NodeSettings, services: Sequence[Service]) ->
     is_local = listen is None or is_loopback(Address.parse(listen, setting="listen").host)
     if not (services and is_local) or settings.get("storage") is not None or settings.get("storage_file") is not None:
         return settings
-    if settings.get("cluster") is None and any(
-        owned.options.durable for service in services for owned in service.owned
-    ):
-        check_default_location([service.name for service in services])
+    durable = [service.name for service in services if any(owned.options.durable for owned in service.owned)]
+    if settings.get("cluster") is None and durable:
+        read_default_files(services[0].name, durable).check_default([service.name for service in services])
     return {**settings, "storage": default_location(settings.get("cluster") or services[0].name)}

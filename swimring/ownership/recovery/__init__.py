@@ -40,6 +40,7 @@ have answered. After a pause, it also begins and answers no call. The exceptions
     `swimring.ownership.leases.pauses`: 1, 2 and 5     `partition_recovery.py`: all steps
     `pause_recovery.py`: 3 and 4
 
+`lost_keepers.py` acts during a partition: it keeps the smaller side from beginning keys from nothing.
 `messages.py` has the three questions and their answers, and `member_answers.py` is the side of the member that is
 asked. `swimring.ownership.ownership` sends the heartbeats, reports the events of step 1, and registers the answers.
 `swimring.ownership.replication.backend` starts `PauseRecovery`, and its `commit` upholds the invariant: it waits for

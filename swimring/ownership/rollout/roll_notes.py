@@ -1,0 +1,131 @@
+"""Refuses a deploy that would bring deleted keys back, from the rows of an earlier attempt to turn ``durable`` on.
+
+    a canary with durable=True   saves a row of k, and is taken back
+    the other members            delete k in memory, and later forget its tombstone
+    the next attempt             finds the row, and no deletion
+
+A canary that only restarts looks the same, but its rows are still covered by tombstones. So while members differ, each
+updated node renews a *note*, a row whose age says when the last such node ran. Members that keep the keys in memory
+forget no tombstone for an hour after they have seen one, and a starting node accepts a note of that age.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring._internal.key_lines import to_key
+from swimring._internal.upkeep import Upkeep
+from swimring.errors import ConfigError, StorageError
+from swimring.identity import Fence
+from swimring.ownership.durable.announcement import Announcement, checksum_of
+from swimring.storage import Ended, Existing, Save
+from swimring.storage.builtin import NO_SERVICE, BuiltinStorage
+from swimring.swim import may_hold_states
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from swimring.ownership.durable.storage_client import StorageClient
+    from swimring.ownership.leases.context import Context
+    from swimring.service import OwnedKeys
+    from swimring.state import StateKey
+    from swimring.storage import Storage
+    from swimring.swim import Member
+
+    from .rollout import Rollout
+
+TOMBSTONES_STAY: Final = 3_600.0
+"""Seconds after an updated node has gone in the midst of a roll, for which the others forget no tombstone."""
+RESTART_WITHIN: Final = 3_000.0
+"""The age of a note that a starting node accepts. The rest of `TOMBSTONES_STAY` is for its start."""
+_RESTART_UNWITNESSED: Final = 60.0
+"""The same if no member keeps tombstones for the note: they are then forgotten after a minute."""
+_RENEW_INTERVAL: Final = 10.0
+_FENCE: Final = Fence(1, "roll")
+"""That of every note, so that any node may write it. Operators select the notes by its owner."""
+
+
+def _key_of(owned: OwnedKeys[Any]) -> StateKey:
+    return NO_SERVICE, f"roll {owned.service} {checksum_of(owned).hex()}".encode()
+
+
+async def keep_notes(
+    context: Context, client: StorageClient, rollout: Rollout, declarations: Callable[[], Iterable[OwnedKeys[Any]]]
+) -> None:
+    """Renew the notes of the declarations for which a member differs, and delete them afterwards, until cancelled."""
+    storage = client.storage
+    noted: set[OwnedKeys[Any]] = set()
+    while isinstance(client.storage, BuiltinStorage):
+        rollout.differing_changed.clear()
+        differing = [owned for owned in declarations() if owned in rollout.differing]
+        noted.update(differing)
+        ended = [owned for owned in declarations() if owned in noted and owned not in differing]
+        with suppress(StorageError):  # it is logged, and the next round tries again
+            if differing:
+                note = partial(Save, fence=_FENCE, sequence=context.wall_ms(), content=b"", may_insert=True)
+                saves = [note(key=_key_of(owned)) for owned in differing]
+                await client.run("purge", 0, partial(storage.save, saves))
+            if ended:
+                any_age = Ended(deleted_for=-math.inf, unused_for=-math.inf)
+                await client.run("purge", 0, partial(storage.purge, list(map(_key_of, ended)), any_age))
+            noted = set(differing)
+        with Upkeep(catches_up=True), trio.move_on_after(_RENEW_INTERVAL if noted else math.inf):
+            await rollout.differing_changed.wait()
+
+
+async def check_earlier_roll(
+    storage: Storage, owned: OwnedKeys[Any], others: Iterable[Member], wall_ms: Callable[[], int]
+) -> None:
+    """Check that a starting node may trust the rows of a durable declaration.
+
+    Raises:
+        ConfigError: the ``others`` have kept its keys only in memory for too long since the rows were saved.
+        StorageError: the database does not answer.
+    """
+    members = [member for member in others if member.status.active and may_hold_states(member.metadata, owned.service)]
+    theirs = set[bytes]().union(*(Announcement.read(member.metadata).declarations(owned.service) for member in members))
+    durable_there = [other for other in owned.states or () if checksum_of(other) in theirs]
+    # A declaration that this program lacks may be `owned` with another ``keys=``, and keep the rows up to date.
+    is_in_memory_there = members and owned not in durable_there and len(durable_there) == len(theirs)
+    if not is_in_memory_there or not isinstance(storage, BuiltinStorage):
+        return
+    (note,) = await storage.rows_of([_key_of(owned)])
+    if note is None:
+        return
+    is_witnessed = any(_keeps_tombstones(member, since=wall_ms() - 1000 * note.age) for member in members)
+    is_recent = note.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
+    if not is_recent and await _has_abandoned_row(storage, owned, durable_there):
+        found = f"rows of {owned.limits.name} remain from a deploy that was taken back {note.age / 60:.0f} minutes ago"
+        remedy = (
+            "Delete them as for a retired service or, to keep them, run: "
+            "DELETE FROM swimring_states WHERE service = '' AND owner = 'roll'"
+        )
+        raise ConfigError("storage", storage.name, f"{found}, and would bring deleted keys back. {remedy}")
+
+
+def _keeps_tombstones(member: Member, *, since: float) -> bool:
+    """Return whether a member has run since that time of the wall clock, and so has seen the writer of the note."""
+    if member.metadata.serving_state.protocol < 16:
+        return False
+    return member.generation < since
+
+
+async def _has_abandoned_row(
+    storage: Storage, owned: OwnedKeys[Any], durable_there: Collection[OwnedKeys[Any]]
+) -> bool:
+    """Return whether ``owned`` has a row that the members do not keep under another declaration."""
+    after = None
+    while True:
+        page = await storage.scan(owned.service, Existing(), after=after)
+        for row in page.rows:
+            if owned.has(row.key[1]) and not any(
+                other.keys.matches({"key": to_key(row.key[1])}) for other in durable_there
+            ):
+                return True
+        if (after := page.after) is None:
+            return False
