@@ -6,7 +6,7 @@ import decimal
 import random
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from uuid import UUID
 
@@ -14,7 +14,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.codec import as_cbor, decode, encode, encode_typed, fingerprint, pack, round_trip, unpack
+from swimring.codec import (
+    as_cbor,
+    decode,
+    encode,
+    encode_typed,
+    fingerprint,
+    fingerprint_typed,
+    pack,
+    round_trip,
+    unpack,
+)
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from tests.support.suite.parameter_ids import parameter_id
 from tests.support.wire.drawn_values import RARE, draw_value
@@ -138,7 +148,31 @@ def test_false_lengths_fit_into_64_mebibytes_of_address_space():
     assert run.stdout.split() == ["refused"] * 30
 
 
-def test_values_with_different_cbor_have_different_fingerprints():
+@pytest.mark.parametrize("rows", [2, 200])
+@pytest.mark.parametrize("copy", [round_trip, lambda value: unpack(pack(value))], ids=["round_trip", "pack"])
+def test_a_part_that_another_thread_replaces_arrives_whole(copy, rows):
+    class Interrupting(tzinfo):  # a thread can take over wherever Python code runs
+        def utcoffset(self, _time):
+            if shared["prices"] is not new:
+                shared["prices"] = new
+            return timedelta(0)
+
+    def prices(price):
+        return [[NOON.replace(tzinfo=Interrupting()), price, Decimal(price)] for _ in range(rows)]
+
+    new = prices(2)
+    shared = {"prices": prices(1)}
+    assert copy(shared)["prices"] in ([[NOON, price, Decimal(price)]] * rows for price in (1, 2))
+
+
+@pytest.mark.parametrize("key", [UUID(int=1), date(2026, 5, 4)], ids=parameter_id)
+def test_a_key_that_cannot_be_stored_does_not_pass_for_its_text(key):
+    with pytest.raises(LocalProtocolError, match="map keys"):
+        fingerprint({key: 1})
+
+
+@pytest.mark.parametrize("fingerprint", [fingerprint, fingerprint_typed])
+def test_values_with_different_cbor_have_different_fingerprints(fingerprint):
     scalars = [None, 1, 1.0, True, "1", b"1", Decimal(1), Decimal("1.0"), NOON, 2**70, [], {}, set(), {"1"}, ["1"]]
     different = [*scalars, {"a": 1, "b": 1}, {"b": 1, "a": 1}, {b"a": 1}, *({"a": scalar} for scalar in scalars)]
     assert len({fingerprint(value) for value in different}) == len(different)
