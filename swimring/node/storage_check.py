@@ -1,0 +1,36 @@
+"""Checks a database as a starting node would, for ``swimring config check``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swimring.errors import StorageError
+from swimring.ownership import durable_keys_of
+from swimring.storage.location import existing_storage
+
+from .exception_groups import unwrap_single_error
+from .node_storage import check_rows
+from .watches.field_check import check_stored_fields
+
+if TYPE_CHECKING:
+    from .settings import Settings
+
+
+async def check_storage(settings: Settings) -> str | None:
+    """Make the checks of a start that need only the database, and create nothing. Return why not, if it cannot.
+
+    Raises:
+        ConfigError: a node would not start.
+    """
+    durable = durable_keys_of(service.owned for service in settings.services)
+    if not durable or not isinstance(settings.storage, str | Path):
+        return None
+    try:
+        with unwrap_single_error():
+            async with existing_storage(settings.storage, cluster=settings.cluster) as storage:
+                await check_rows(storage, settings, durable)
+                await check_stored_fields(storage, settings)
+    except StorageError as error:
+        return str(error)
+    return None
