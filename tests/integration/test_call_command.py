@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 APP = """
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 import trio
@@ -75,6 +76,17 @@ async def add(channel: Channel[int, str]) -> int:
 @app.on("bid")
 async def bid(request: Request, zip: str, price: Decimal, at: datetime, ratio: float) -> tuple[str, float]:
     return f"{zip!r} {price!r} {at.hour}", ratio
+
+@dataclass
+class Login:
+    password: str
+
+    def __post_init__(self):
+        self.password = self.password.encode().hex()
+
+@app.on("join")
+async def join(request: Request, login: Login) -> str:
+    return login.password
 
 @app.on("prices")
 async def prices(channel: Channel[Decimal, str]) -> Decimal:
@@ -169,6 +181,12 @@ async def test_arguments_are_read_by_the_schema_also_of_another_node(node: Runni
     options = ("--cluster", cluster, "--name", "b", "--expect", "2", "--join", await node.wait_address())
     async with running("other_app.py:app", *options, cwd=tmp_path) as other:
         assert await call(other, *arguments) == expected
+
+
+async def test_an_argument_that_its_dataclass_may_have_to_convert_is_refused(node: Running) -> None:
+    status, out, err = await call(node, "join", 'login={"password": "tulip"}')
+    assert (bool(status), out) == (True, "")
+    assert "a value that Login converts" in err
 
 
 async def test_an_error_names_the_line_and_the_cause(node: Running) -> None:

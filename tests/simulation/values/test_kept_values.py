@@ -134,11 +134,29 @@ async def test_a_plain_message_is_refused_if_a_dataclass_may_have_to_convert_it(
     await cluster.start(1, app)
     await cluster.settled()
     node = caller.node
-    with pytest.raises(InvalidRequest, match=r"logins\[0\].password.* a Login in a typed call"):
+    with pytest.raises(InvalidRequest, match=r"logins\[0\].password.* Login in a typed call"):
         await node.request({"ns": "users", "cmd": "join", "logins": [{"name": "a", "password": "tulip"}]})
     assert await node.call(join, None, [Login("a", "tulip")]) == digest("tulip")
     assert await node.request({"ns": "users", "cmd": "join", "logins": [{"name": "Ada"}]}) == "ada"
     assert await node.request({"ns": "users", "cmd": "join_model", "login": {"password": "tulip"}}) == digest("tulip")
+
+
+async def test_a_plain_message_may_have_a_nan_that_its_dataclass_rounds(cluster):
+    app = Service("meters")
+
+    @dataclass
+    class Reading:
+        value: float
+
+        def __post_init__(self):
+            self.value = round(self.value, 2)
+
+    @app.on("report")
+    async def report(request: Request, reading: Reading) -> str:
+        return str(reading.value)
+
+    [one] = await cluster.start(1, app)
+    assert await one.node.request({"ns": "meters", "cmd": "report", "reading": {"value": float("nan")}}) == "nan"
 
 
 @pytest.mark.parametrize("shared", [False, True])
