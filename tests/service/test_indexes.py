@@ -265,6 +265,22 @@ def test_a_text_for_an_enum_of_texts_is_the_name_or_the_value_of_a_member():
         plan("opened")
 
 
+def test_a_text_for_an_open_enum_finds_a_member_that_the_class_does_not_list():
+    class Status(enum.Enum):
+        OPEN = "open"
+
+        @classmethod
+        def _missing_(cls, value):
+            member = object.__new__(cls)
+            member._name_ = member._value_ = value
+            return member
+
+    kind = make_dataclass("Ticket", [("status", Status)])
+    indexes = Indexes(["status"], kind, ..., setting="find_by")
+    index, span = indexes.plan({"status": "parked"}, order="", start=None, stop=None, limit=1)
+    assert span.first <= indexes.entries(kind(Status("parked")), b"k")[index] < span.end
+
+
 class Model(pydantic.BaseModel):
     city: str
 
