@@ -1,12 +1,12 @@
 """Unions without tags, as the classes of libraries have them."""
 
 from enum import Enum
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import pytest
 from pydantic import AnyUrl, BaseModel, Field, create_model
 
-from swimring import ConfigError, LocalProtocolError, Serializer
+from swimring import ConfigError, LocalProtocolError, Serializer, Stored, upgrade
 from swimring.codec import ShapeError, compile_validator, encode
 from swimring.service.keys.state_form import StateForm
 from swimring.state import MAX_STATE_BYTES
@@ -69,6 +69,8 @@ def test_an_item_that_another_member_would_read_keeps_its_class_if_stored_and_is
     kind = model_with(hint)
     value = kind(part=part)
     assert Serializer(kind).load(Serializer(kind).dump(value)) == value
+    assert Serializer(kind).digest(value)
+    assert StateForm(kind, setting="parts").snapshot(value) == Serializer(kind).dump(value)
     with pytest.raises(ShapeError, match=r"Named, which would come back as Open.*convert it to Open first"):
         compile_validator(kind).dump(value)
 
@@ -86,6 +88,26 @@ def test_classes_without_a_common_field_or_with_tags_get_no_note():
     kind = model_with(list[text | image | cat | dog])
     part = [text(text="a"), cat(kind="Cat", age=1)]
     assert Serializer(kind).dump(kind(part=part)) == encode({"part": [each.model_dump() for each in part]})
+
+
+def test_members_that_are_compared_by_their_bytes_get_no_note_in_a_state():
+    kind = model_with(list[Point | Named])
+    state = kind(part=[NAMED])
+    form = StateForm(Annotated[kind, Stored(canonical=True)], setting="parts")
+    assert form.dump(state) == form.snapshot(state) == encode(state.model_dump())
+
+
+def test_an_upgrade_of_the_outer_class_changes_the_class_of_the_objects_that_it_gives_other_fields():
+    def name_the_origin(fields):
+        return {"part": [{**each, "name": "origin"} if each["x"] == 0 else {**each} for each in fields["part"]]}
+
+    old = model_with(list[Point | Named])
+    grown = create_model("Named", __base__=Named, size=(int, 0))
+    new = upgrade(2, name_the_origin)(model_with(list[Point | Named]))
+    raw = Serializer(old).dump(old(part=[Point(x=0), Point(x=1), NAMED]))
+    assert Serializer(new).load(raw).part == [Named(x=0, name="origin"), Point(x=1), NAMED]
+    new = upgrade(2, name_the_origin)(model_with(list[Point | grown]))
+    assert Serializer(new).load(Serializer(old).dump(old(part=[NAMED]))).part == [grown(x=1, name="a")]
 
 
 @pytest.mark.slow

@@ -32,3 +32,14 @@ def test_converting_classes_have_the_bytes_and_values_of_the_release_in_all_twel
     assert len(released) == seeds
     for old, new in zip(released, outcomes(ROOT, seeds, "--all-uses"), strict=True):
         assert new == old
+
+
+@pytest.mark.slow
+def test_values_with_notes_keep_their_classes_contents_and_digests_through_both_releases(previous):
+    command = [sys.executable, "-P", Path(__file__).with_name("noted_values.py")]
+    written = ""
+    for source in ROOT, previous, ROOT:
+        written = subprocess.check_output(
+            command, input=written, text=True, env=os.environ | {"PYTHONPATH": str(source)}
+        )
+        assert written
