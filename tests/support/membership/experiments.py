@@ -1,14 +1,11 @@
-"""Experiments with crowds in virtual time: detection, dissemination, idle load and false deaths."""
+"""Experiments with crowds in virtual time: idle load and false deaths."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import itertools
-import math
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from statistics import mean
 from typing import TYPE_CHECKING, Literal
 
 import trio
@@ -16,281 +13,24 @@ import trio
 from swimring.net import Datagrams
 from swimring.swim import (
     Gossip,
-    Metadata,
     Profile,
     Rumour,
     Status,
     decode_datagram,
     encode_datagram,
-    shortest_suspicion,
     tag_key,
 )
 from swimring.testing import PASS, Packet, Verdict, dice, run_simulation
-from tests.support.membership.gossip_crowd import RESOLUTION, Crowd, CrowdMember, host_of, open_crowd
+from tests.support.membership.gossip_crowd import Crowd, host_of, open_crowd
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator
 
     from swimring.identity import Address
 
 LAN = Profile.lan()
 PLAIN_LAN = dataclasses.replace(LAN, health_limit=0, suspicion_beta=1, lag_tolerance=1e9)
-LARGE = 1000
 _KEY = tag_key("crowd")
-
-
-# ------------------------------------------------------------------------------------------------------- detection
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Detection:
-    """The detection times of lost machines in probe periods. Refused connections do not help here.
-
-    Attributes:
-        members: how many there are.
-        losses: how many machines were lost, one after the other.
-        suspected: mean time until a member suspected it.
-        paper: SWIM's e / (e - 1), for n: rounds until the first probe of it if all begin at one moment and pick any.
-        theory: 1 + (n - 1) / n: the first of n - 1 rounds in random order, and the round itself.
-        dead: mean time until a member declared it dead.
-        dead_theory: the same and the shortest suspicion.
-        known: mean time until all members had the news.
-    """
-
-    members: int
-    losses: int
-    suspected: float
-    paper: float
-    theory: float
-    dead: float
-    dead_theory: float
-    known: float
-
-
-def first_detection(members: int, *, losses: int = 40, seed: int = 1) -> Detection:
-    """Lose one machine after the other; each restarts when all members know."""
-    return run_simulation(functools.partial(_first_detection, members, losses), seed=seed)
-
-
-async def _first_detection(members: int, losses: int) -> Detection:
-    rng, period = dice("losses", members), LAN.probe_interval
-    suspected, dead, known = [], [], []
-    async with open_crowd() as crowd:
-        await crowd.gather(members, within=1)
-        await crowd.quiet()
-        for number in range(losses):
-            await trio.sleep(rng.uniform(1, 3))
-            victim = rng.choice(crowd.present)
-            lost = trio.current_time()
-            news = _News(crowd, victim.name, members - 1)
-            crowd.lose([victim])
-            await news.all_know.wait()
-            suspected.append((news.first["suspect"] - lost) / period)
-            dead.append((news.first["dead"] - lost) / period)
-            known.append((trio.current_time() - lost) / period)
-            await crowd.arrive(victim.name, number + 2)
-            await crowd.quiet()
-    theory = 1 + (members - 1) / members
-    return Detection(
-        members=members,
-        losses=losses,
-        suspected=mean(suspected),
-        paper=1 / (1 - (1 - 1 / (members - 1)) ** (members - 1)),
-        theory=theory,
-        dead=mean(dead),
-        dead_theory=theory + shortest_suspicion(LAN, members) / period,
-        known=mean(known),
-    )
-
-
-class _News:
-    """Return the time of the first suspicion, and that at which all have declared the member dead."""
-
-    def __init__(self, crowd: Crowd, about: str, hearers: int) -> None:
-        self.first: dict[str, float] = {}
-        self.all_know = trio.Event()
-        self._about = about
-        self._left = hearers
-        crowd.watch.on_change = self._heard
-
-    def _heard(self, _who: str, about: str, status: str) -> None:
-        if about == self._about:
-            self.first.setdefault(status, trio.current_time())
-            self._left -= status == "dead"
-            if not self._left:
-                self.all_know.set()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stragglers:
-    """The seconds between the first and the last member that noticed a killed process.
-
-    Attributes:
-        members: how many there are.
-        loss: share of the datagrams that is lost.
-        deaths: how many there were, one after the other, each noticed at once by two members that lost a connection.
-        late: of how many the last one knew more than a second after the first one.
-        longest: the longest time between these two.
-    """
-
-    members: int
-    loss: float
-    deaths: int
-    late: int
-    longest: float
-
-
-def stragglers(members: int, *, loss: float, deaths: int = 60, seed: int = 1) -> Stragglers:
-    """Kill one process after the other; each restarts when all members know."""
-    return run_simulation(functools.partial(_stragglers, members, loss, deaths), seed=seed)
-
-
-async def _stragglers(members: int, loss: float, deaths: int) -> Stragglers:
-    rng, spreads = dice("stragglers", members), []
-    async with open_crowd() as crowd:
-        await crowd.gather(members, within=1)
-        await crowd.quiet()
-        for number in range(deaths):
-            await trio.sleep(rng.uniform(1, 2))
-            victim, *neighbours = rng.sample(crowd.present, 3)
-            news = _News(crowd, victim.name, members - 1)
-            with crowd.network.loss(loss):
-                crowd.crash([victim])
-                for neighbour in neighbours:
-                    neighbour.gossiper.suspect_connection(victim.name)
-                await news.all_know.wait()
-            spreads.append(trio.current_time() - news.first["dead"])
-            await crowd.arrive(victim.name, number + 2)
-            await crowd.quiet()
-    late = sum(spread > 1 for spread in spreads)
-    return Stragglers(members=members, loss=loss, deaths=deaths, late=late, longest=max(spreads))
-
-
-# --------------------------------------------------------------------------------------------------- dissemination
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Spread:
-    """The spread of news in gossip intervals.
-
-    A member that has no other news passes news on at once, so that in a quiet cluster news runs ahead of the
-    rounds, at the pace of the network. In a busy one all spreaders are between two rounds, as in the theory. Pings and
-    acks carry rumours as well.
-
-    Attributes:
-        members: how many there are.
-        busy: whether ten other updates a second were in flight.
-        log: the natural logarithm of the number of members.
-        half: mean intervals until half of them knew.
-        all: until the last one did.
-        worst: the same of the worst update.
-    """
-
-    members: int
-    busy: bool
-    log: float
-    half: float
-    all: float
-    worst: float
-
-
-def dissemination_rounds(members: int, *, busy: bool, updates: int = 20, seed: int = 1) -> Spread:
-    """Change the metadata of one random member after the other."""
-    return run_simulation(functools.partial(_dissemination_rounds, members, busy, updates), seed=seed)
-
-
-async def _dissemination_rounds(members: int, busy: bool, updates: int) -> Spread:
-    rng, halves, last = dice("updates", members), [], []
-    async with open_crowd() as crowd, trio.open_nursery() as nursery:
-        await crowd.gather(members, within=1)
-        await crowd.quiet()
-        chatting = rng.sample(crowd.present, max(2, members // 10)) if busy else []
-        if chatting:
-            nursery.start_soon(_chat, chatting)
-            await trio.sleep(2)
-        for number in range(updates):
-            await trio.sleep(rng.uniform(0, 2))
-            source = rng.choice([person for person in crowd.present if person not in chatting])
-            began = trio.current_time()
-            await source.gossiper.update_metadata(Metadata(services=("crowd",), weight=number + 2))
-            times = await _arrivals(crowd.present, source)
-            rounds = [(time - began) / LAN.gossip_interval for time in times]
-            halves.append(rounds[len(rounds) // 2])
-            last.append(rounds[-1])
-            if not busy:
-                await crowd.quiet()
-        nursery.cancel_scope.cancel()
-    return Spread(
-        members=members,
-        busy=busy,
-        log=math.log(members),
-        half=mean(halves),
-        all=mean(last),
-        worst=max(last),
-    )
-
-
-async def _chat(people: Sequence[CrowdMember]) -> None:
-    """Keep every member busy with updates to send."""
-    for number, person in enumerate(itertools.cycle(people)):
-        await person.gossiper.update_metadata(Metadata(services=("crowd",), weight=number % 100 + 2))
-        await trio.sleep(0.1)
-
-
-async def _arrivals(people: Sequence[CrowdMember], source: CrowdMember) -> list[float]:
-    """Return the time at which each other member got the current record of ``source``, to a millisecond."""
-    waiting, times = [person for person in people if person is not source], []
-    while waiting:
-        await trio.sleep(RESOLUTION)
-        record = source.gossiper.me
-        still = [person for person in waiting if person.gossiper.member(source.name) != record]
-        times += [trio.current_time()] * (len(waiting) - len(still))
-        waiting = still
-    return times
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Hearing:
-    """The seconds until the last member had received a broadcast.
-
-    Attributes:
-        members: how many there are.
-        said: how many broadcasts, of random members, one after the other.
-        mean: of the last one to hear each.
-        longest: the same, the worst.
-    """
-
-    members: int
-    said: int
-    mean: float
-    longest: float
-
-
-def broadcast_hearing(members: int, *, said: int = 20, seed: int = 1) -> Hearing:
-    """Let one random member after the other send a broadcast, without loss."""
-    return run_simulation(functools.partial(_broadcast_hearing, members, said), seed=seed)
-
-
-async def _broadcast_hearing(members: int, said: int) -> Hearing:
-    rng, last = dice("broadcasts", members), []
-    async with open_crowd() as crowd:
-        await crowd.gather(members, within=1)
-        await crowd.quiet()
-        for number in range(said):
-            await trio.sleep(rng.uniform(0, 2))
-            began = trio.current_time()
-            async with trio.open_nursery() as nursery:
-                for person in crowd.present:
-                    await nursery.start(_hear_one, person)
-                await rng.choice(crowd.present).gossiper.broadcast("figure", number)
-            last.append(trio.current_time() - began)
-    return Hearing(members=members, said=said, mean=mean(last), longest=max(last))
-
-
-async def _hear_one(person: CrowdMember, *, task_status: trio.TaskStatus[None]) -> None:
-    async with person.gossiper.broadcasts() as broadcasts:
-        task_status.started()
-        await anext(broadcasts)
 
 
 # ------------------------------------------------------------------------------------------------------------ load

@@ -7,7 +7,6 @@ ring, which for a thousand nodes means a thousand times the same work.
 from __future__ import annotations
 
 import contextlib
-import gc
 from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -40,11 +39,6 @@ def host_of(name: str) -> str:
     """Return the host of the member ``name``."""
     high, low = divmod(int(name.removeprefix("p")), 256)
     return f"10.0.{high}.{low}"
-
-
-def collect_rarely() -> None:
-    """Run the garbage collector less often: a large crowd has millions of live objects and hardly any cycles."""
-    gc.set_threshold(100_000, 20, 100)
 
 
 class Watch:
