@@ -11,8 +11,9 @@ import pytest
 import trio
 from bson import json_util
 
-from swimring import __version__, open_node
+from swimring import ConfigError, __version__, open_node
 from swimring.access.access_file import read_access_file
+from swimring.storage.database_copy import copy_database
 from tests.support.databases.mongo_servers import ON_MONGODB
 from tests.support.releases import stored_shop as shop
 from tests.support.suite.hanging import HANGS
@@ -131,18 +132,53 @@ def test_each_earlier_release_has_a_sample():
     assert set(range(1, int(__version__.split(".")[1]))) <= set(RELEASES)
 
 
+async def check_database(storage, minor):
+    async with open_shop(storage) as node:
+        await check_all(node, minor)
+    if minor >= 15:  # the session has expired by a lowered lifetime, so a raised one must not bring it back
+        app, touch = shop.make_sessions(shop.CENTURY)
+        async with open_node(app, storage=str(storage), **SETTINGS) as node:
+            assert await node.call(touch, "ended") == 1
+
+
+async def check_is_no_backup(storage, folder):
+    with pytest.raises(ConfigError, match=r"it is no backup|has not ended"):
+        await copy_database(str(storage), str(folder / "restored.sqlite"))
+
+
+def restore_postgres(postgres, dump):
+    database = postgres.new_database()
+    postgres.execute(dump.read_text(), database=database)
+    return postgres.url(database)
+
+
+def restore_mongodb(mongodb, dump):
+    database = mongodb.client()[mongodb.new_database()]
+    for name, collection in json_util.loads(dump.read_text()).items():
+        database.command("createIndexes", name, indexes=collection["indexes"])
+        if collection["documents"]:
+            database[name].insert_many(collection["documents"])
+    return database
+
+
 @each_release(since=3)
 async def test_an_sqlite_file_opens_whole(sample, minor):
-    async with open_shop(sample / "shop.sqlite") as node:
-        await check_all(node, minor)
+    await check_database(sample / "shop.sqlite", minor)
+
+
+@each_release(since=15)
+async def test_an_incomplete_copy_in_sqlite_is_no_backup(sample):
+    await check_is_no_backup(sample / "incomplete-shop.sqlite", sample)
 
 
 @each_release(since=3)
 async def test_a_dump_of_postgresql_opens_whole(sample, minor, postgres):
-    database = postgres.new_database()
-    postgres.execute((sample / "postgresql.sql").read_text(), database=database)
-    async with open_shop(postgres.url(database)) as node:
-        await check_all(node, minor)
+    await check_database(restore_postgres(postgres, sample / "postgresql.sql"), minor)
+
+
+@each_release(since=15)
+async def test_an_incomplete_copy_in_postgresql_is_no_backup(sample, postgres):
+    await check_is_no_backup(restore_postgres(postgres, sample / "incomplete-postgresql.sql"), sample)
 
 
 class TestMongoDB:
@@ -150,14 +186,15 @@ class TestMongoDB:
 
     @each_release(since=7)
     async def test_a_dump_opens_whole(self, sample, minor, mongodb):
-        database = mongodb.client()[mongodb.new_database()]
-        for name, collection in json_util.loads((sample / "mongodb.json").read_text()).items():
-            database.command("createIndexes", name, indexes=collection["indexes"])
-            database[name].insert_many(collection["documents"])
+        database = restore_mongodb(mongodb, sample / "mongodb.json")
         if minor >= 11:  # as after an interrupted repair of a torn dump
             database.swimring_states.update_many({"value": {"$exists": True}}, {"$set": {"stamps": [b"1"]}})
-        async with open_shop(mongodb.url(database.name)) as node:
-            await check_all(node, minor)
+        await check_database(mongodb.url(database.name), minor)
+
+    @each_release(since=15)
+    async def test_an_incomplete_copy_is_no_backup(self, sample, mongodb):
+        database = restore_mongodb(mongodb, sample / "incomplete-mongodb.json")
+        await check_is_no_backup(mongodb.url(database.name), sample)
 
 
 @each_release(since=3)

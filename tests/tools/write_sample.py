@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -22,6 +22,7 @@ import trio
 ROOT = Path(__file__).parents[2]
 SETTINGS = {"name": "writer", "cluster": "shop", "listen": "127.0.0.1:0", "join": ["127.0.0.1:1"]}
 DEATHS_TO_PARK = 3
+EARLIER_LIFETIME, GRACE_OF_EXPIRY = 86_400, 10
 
 # ------------------------------------------------------------------------------------- with the package of the release
 
@@ -67,6 +68,32 @@ async def save_with_an_older_class(storage):
 
     async with open_node(app, storage=storage, **SETTINGS) as node:
         await node.call(edit, "saved by an older class")
+
+
+async def keep_a_session(storage, forget_after):
+    """Begin a session, or let it expire by a lowered lifetime. Each sweep writes the watermarks of expiry."""
+    from swimring import open_node
+    from swimring.ownership.expiry import clean_up
+    from tests.support.releases import stored_shop as shop
+
+    clean_up.SWEEP_INTERVAL = 1
+    app, touch = shop.make_sessions(forget_after)
+    async with open_node(app, storage=storage, **SETTINGS) as node:
+        if forget_after == EARLIER_LIFETIME:
+            await node.call(touch, "ended")
+            await trio.sleep(3)
+        else:
+            await trio.sleep(forget_after + GRACE_OF_EXPIRY + 3)
+
+
+async def fail_to_copy(storage, target):
+    from swimring.storage.database_copy import copy_database
+
+    def interrupt(_table, _count):
+        raise InterruptedError
+
+    with suppress(InterruptedError):
+        await copy_database(storage, target, on_progress=interrupt)
 
 
 async def write_the_rest(storage):
@@ -117,9 +144,12 @@ async def export(services, address):
             await trio.run_process([sys.executable, "-m", "swimring", *command], stdout=file.wrapped)
 
 
-def write_with_release(storage):
+def write_with_release(storage, target_of_copy):
     """Run each life of the node in a process of its own, since most of them end in a crash."""
     release, lives = int(os.environ["WRITING_RELEASE"]), [(write_state_folder,)]
+    if release >= 15:
+        lives += [(keep_a_session, storage, EARLIER_LIFETIME), (keep_a_session, storage, 1)]
+        lives += [(fail_to_copy, storage, target_of_copy)]
     if release >= 3:
         lives += [(die_of_a_reminder, storage, number == 0) for number in range(DEATHS_TO_PARK)]
         lives += [(write_values, storage), (save_with_an_older_class, storage), (write_the_rest, storage)]
@@ -133,42 +163,56 @@ def write_with_release(storage):
 # ---------------------------------------------------------------------------------------------- with today's package
 
 
-def write_sample(release, commit, postgres, mongodb):
+def dump_mongodb(mongodb, name):
     from bson import json_util
 
-    from tests.compatibility.conftest import extract
+    database = mongodb.client()[name]
+    collections = {
+        name: {"indexes": [*database[name].list_indexes()], "documents": [*database[name].find()]}
+        for name in database.list_collection_names()
+    }
+    return json_util.dumps(collections, json_options=json_util.CANONICAL_JSON_OPTIONS)
+
+
+def dump_postgres(postgres, name):
     from tests.support.databases.postgres_server import find_programs
 
-    def write_to(storage):
+    command = [find_programs() / "pg_dump", "--inserts", "--no-owner", postgres.url(name)]
+    return re.sub(r"(?m)^\\.*", "", subprocess.check_output(command, text=True))  # without the commands of psql
+
+
+def write_sample(release, commit, postgres, mongodb):
+    from tests.compatibility.conftest import extract
+
+    def write_to(*storages):
         variables = os.environ | {
             "PYTHONPATH": os.pathsep.join([str(package), str(ROOT)]),
             "WRITING_RELEASE": str(minor),
         }
-        subprocess.run([sys.executable, "-P", __file__, storage], cwd=sample, env=variables, check=True)
+        subprocess.run([sys.executable, "-P", __file__, *storages], cwd=sample, env=variables, check=True)
+
+    def write_dumps(server, dump, file, name):
+        target = server.new_database()
+        write_to(server.url(name), server.url(target))
+        (sample / file).write_text(dump(server, name))
+        if minor >= 15:
+            (sample / f"incomplete-{file}").write_text(dump(server, target))
 
     minor = int(release.removeprefix("0."))
     with tempfile.TemporaryDirectory() as folder:
         package, sample = extract(commit, Path(folder, "package"), "swimring"), Path(folder, "sample")
         sample.mkdir()
         if minor >= 7:
-            write_to(mongodb.url(name := mongodb.new_database()))
-            database = mongodb.client()[name]
-            collections = {
-                name: {"indexes": [*database[name].list_indexes()], "documents": [*database[name].find()]}
-                for name in database.list_collection_names()
-            }
-            dump = json_util.dumps(collections, json_options=json_util.CANONICAL_JSON_OPTIONS)
-            (sample / "mongodb.json").write_text(dump)
+            write_dumps(mongodb, dump_mongodb, "mongodb.json", mongodb.new_database())
         if minor >= 3:
             name = postgres.new_database()
             postgres.execute("CREATE SCHEMA postgres", database=name)  # tables outside `public` have a further row
-            write_to(postgres.url(name))
-            command = [find_programs() / "pg_dump", "--inserts", "--no-owner", postgres.url(name)]
-            dump = subprocess.check_output(command, text=True)
-            (sample / "postgresql.sql").write_text(re.sub(r"(?m)^\\.*", "", dump))  # without the commands of psql
-        write_to(str(sample / "shop.sqlite"))
-        if minor >= 3:
-            with closing(sqlite3.connect(sample / "shop.sqlite")) as database:
+            write_dumps(postgres, dump_postgres, "postgresql.sql", name)
+        if minor >= 15:
+            (sample / "incomplete-shop.sqlite").touch()  # a failed copy to a new file leaves nothing
+        write_to(str(sample / "shop.sqlite"), str(sample / "incomplete-shop.sqlite"))
+        for file in sample.glob("*.sqlite"):
+            with closing(sqlite3.connect(file)) as database:
                 database.execute("PRAGMA wal_checkpoint")
         with tarfile.open(ROOT / f"tests/compatibility/samples/{release}.tar.xz", "w:xz") as archive:
             for path in sorted(sample.iterdir()):

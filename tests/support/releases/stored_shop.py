@@ -201,6 +201,19 @@ async def add_visit(request: Request) -> int:
     return own.state
 
 
+def make_sessions(forget_after):
+    """Return a service, and its handler that counts the calls of a key."""
+    app = Service("sessions")
+    sessions = app.own_keys(int, durable=True, forget_after=forget_after)
+
+    @app.on("touch", once=True)
+    async def touch(request: Request) -> int:
+        sessions.of(request).state += 1
+        return sessions.of(request).state
+
+    return app, touch
+
+
 prices = recipes.KeyValue("prices", Decimal, durable=True)
 tags = recipes.Sets("tags", Point, durable=True)
 scores = recipes.SortedSets("scores", str, durable=True)
