@@ -1,4 +1,4 @@
-"""The programs of the previous release's manual and examples pass their tests with today's package.
+"""The programs of the previous release's manual, examples and templates pass their tests with today's package.
 
 A program may fail first, but only with the error of an upgrade step. It then has to pass with that step taken.
 """
@@ -100,9 +100,19 @@ def test_the_programs_of_the_guide(published, previous, tmp_path):
         assert_passes(project)
 
 
+def create_project(previous, project, template):
+    subprocess.run([sys.executable, "-m", "swimring", "new", project, "--template", template], cwd=previous, check=True)
+
+
+@pytest.mark.parametrize("template", ["hello", "kv", "chat", "web"])
+def test_the_project_of_a_template(template, previous, tmp_path):
+    create_project(previous, tmp_path / "project", template)
+    assert_passes(tmp_path / "project")
+
+
 def test_the_project_that_the_tutorial_takes_to_production(published, previous, tmp_path):
     project = tmp_path / "poll"
-    subprocess.run([sys.executable, "-m", "swimring", "new", project, "--template", "web"], cwd=previous, check=True)
+    create_project(previous, project, "web")
     for page in way_in(published / "docs"):
         for kind, block in blocks_of(page.read_text()):
             edit(project, kind, block)
