@@ -39,9 +39,9 @@ def sample(minor, tmp_path):
 
 
 @asynccontextmanager
-async def open_shop(storage):
+async def open_shop(storage, *, paused=False):
     with trio.fail_after(HANGS):
-        async with open_node(*shop.services, storage=str(storage), **SETTINGS) as node:
+        async with open_node(*shop.services, storage=str(storage), paused=paused, **SETTINGS) as node:
             yield node
 
 
@@ -199,8 +199,9 @@ class TestMongoDB:
 
 @each_release(since=3)
 async def test_an_export_is_imported_whole(sample, minor):
+    async with open_shop(sample / "imported.sqlite", paused=True) as node:
+        await run_command(node, "import", str(sample / "export.jsonl"))
     async with open_shop(sample / "imported.sqlite") as node:
-        await run_command(node, "import", str(sample / "export.jsonl"), "--replace")
         await check_all(node, minor, has_saved_answers=minor >= 5)  # earlier exports lack them
 
 

@@ -187,11 +187,20 @@ async def crash(request: Request, reminder: Reminder[str]) -> None:
     accounts.of(request).state.done.append(reminder.data)
 
 
-# Two predicates of one name share a watermark of expiry.
+def is_guest(key):
+    return key == "guest"
+
+
+def is_member(key):
+    return key == "member"
+
+
+if RELEASE <= 15:  # predicates of one name shared a watermark of expiry. Later releases refuse them
+    is_guest, is_member = (lambda key: key == "guest"), (lambda key: key == "member")
+
 visits = Service("visits")
-guests = visits.own_keys(int, keys=lambda key: key == "guest", durable=True, forget_after=CENTURY)
-lifetime = CENTURY if RELEASE >= 14 else None
-members = visits.own_keys(int, keys=lambda key: key == "member", durable=True, forget_after=lifetime)
+guests = visits.own_keys(int, keys=is_guest, durable=True, forget_after=CENTURY)
+members = visits.own_keys(int, keys=is_member, durable=True, forget_after=CENTURY if RELEASE >= 14 else None)
 
 
 @visits.on("add", once=True)
