@@ -41,7 +41,7 @@ def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
             elif isinstance(line, StateLine) and line.state:  # the line of a deleted key replaces nothing
                 if any(held.will_run and held.due <= now for held in read_reminders(line.reminders, now=0.0)):
                     found = f"line {number} has a reminder that may have run since, and its calls would be skipped"
-                    remedy = "import into an empty storage without --replace, or remove that reminder from the file"
+                    remedy = "import into an empty storage without --replace, or make it due later if it has not run"
                     raise ConfigError("replace", True, f"{found}; {remedy}")  # noqa: FBT003
                 if target is None:
                     continue

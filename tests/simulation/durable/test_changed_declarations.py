@@ -88,26 +88,31 @@ async def test_a_watermark_outlasts_new_declarations_and_covers_no_further_keys(
 
 
 @pytest.mark.parametrize(
-    ("ending", "predicates", "kept"),
+    ("name", "predicates", "lifetime", "kept"),
     [
-        ("all", [is_session, is_token], []),
-        ("2 int", [is_session, is_token], []),
-        ("2 str", [is_session, is_token], ["s", "t"]),
-        ("all", [is_session, is_token, is_user], ["s", "t"]),  # any one of them may have had a name of its own
+        # Release 0.15 has written these two for three lambdas and the expression.
+        ("4b7cfb41436fdc95 all", [is_session, is_token, is_user], None, ["other"]),
+        ("2f2e6b2be98efc43", [is_session, is_token, is_user], WEEK, ["s", "t"]),
+        ("0123456789abcdef all", [is_session, is_token], WEEK, ["other"]),
+        ("0123456789abcdef 2 int", [is_session, is_token], WEEK, ["other"]),
+        ("0123456789abcdef 2 str", [is_session, is_token], WEEK, ["s", "t", "other"]),
+        # It is not known whose these are.
+        ("0123456789abcdef all", [is_session, is_token, is_user], WEEK, ["s", "t", "other"]),
+        ("0123456789abcdef all", [is_session, is_token], None, ["s", "t", "other"]),
     ],
 )
-async def test_keys_that_expired_under_lambdas_of_0_15_stay_expired_when_renamed(cluster, ending, predicates, kept):
-    program = Program(*(lasting(predicate, WEEK) for predicate in predicates), (re.compile("^other"), {}))
+async def test_keys_that_expired_under_0_15_stay_expired_when_renamed(cluster, name, predicates, lifetime, kept):
+    program = Program(*(lasting(predicate, lifetime) for predicate in predicates), (re.compile("^other"), {}))
     [machine] = await cluster.start(1, program.app)
     await program.kept(machine, ["s", "t", "other"])
     await trio.sleep(3 * HOUR)
     await machine.drain()
-    key = "", f"expired logins 0123456789abcdef {ending}".encode()
+    key = "", f"expired logins {name}".encode()
     watermark = Save(key=key, fence=Fence(1, "expiry"), sequence=1, content=encode([HOUR]), age=HOUR, may_insert=True)
     async with cluster.database.connect("operator") as storage:
         await storage.save([watermark])
     await machine.restart()
-    assert await program.kept(machine, ["s", "t", "other"]) == [*kept, "other"]
+    assert await program.kept(machine, ["s", "t", "other"]) == kept
 
 
 # --------------------------------------------------------------------------------------------------------- deleted keys
