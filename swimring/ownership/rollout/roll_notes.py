@@ -60,7 +60,9 @@ async def keep_notes(
     """Renew the notes of the declarations for which a member differs, and delete them afterwards, until cancelled."""
     storage = client.storage
     noted: set[OwnedKeys[Any]] = set()
-    while isinstance(client.storage, BuiltinStorage):
+    if not isinstance(client.storage, BuiltinStorage):  # it need not accept rows without a service
+        await trio.sleep_forever()
+    while True:
         rollout.differing_changed.clear()
         differing = [owned for owned in declarations() if owned in rollout.differing]
         noted.update(differing)
