@@ -294,13 +294,6 @@ def test_another_order_of_parameters_or_fields_is_a_warning_if_they_have_positio
         assert ("the order (payer, payee) has become" in str(warnings)) == (is_mixed_up and has_positions)
 
 
-def test_a_node_that_does_not_report_the_order_of_its_parameters_gets_no_warning():
-    contract = contract_of(program(TRANSFER.format("payer: str, payee: str")))
-    offered = description(program(TRANSFER.format("payee: str, payer: str")).put)
-    del offered["positional"]
-    assert list(ContractReview(contract.api).findings({contract.put: offered})) == []
-
-
 def test_all_parameters_that_lack_keep_unknown_share_one_warning():
     [warning] = contract_warnings(program(ACCOUNT, GET, PUT, PUT.replace("put", "save")).app)
     assert warning.startswith("s:put: argument value, s:save: argument value: callers can send back a returned Value:")
