@@ -212,13 +212,17 @@ class ChunkedBody:
         self._parser = None  # it refers to this object
 
 
-def check_headers(headers: Iterable[tuple[bytes, bytes]]) -> tuple[list[bytes], int | None, set[bytes]]:
+def check_headers(
+    headers: Iterable[tuple[bytes, bytes]], date_line: bytes = b""
+) -> tuple[list[bytes], int | None, set[bytes]]:
     """Return the lines of a response's plain headers, the size of its body, and the options of ``Connection``.
+
+    The first line is ``date_line``, unless ``headers`` have a date.
 
     Raises:
         RuntimeError: a header would break the framing of the response.
     """
-    lines = []
+    lines = [date_line]
     size = None
     is_chunked = False
     options = set[bytes]()
@@ -238,6 +242,8 @@ def check_headers(headers: Iterable[tuple[bytes, bytes]]) -> tuple[list[bytes], 
             is_chunked = True
         elif lowered == b"connection":
             options.update(option.strip() for option in value.lower().split(b","))
+        elif lowered == b"date":  # a response has only one (RFC 9110, 5.3)
+            lines[0] = b"date: %b\r\n" % value
         else:
             lines.append(b"%b: %b\r\n" % (name, value))
     return lines, None if is_chunked else size, options
