@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-USUAL_PORTS: Final = range(7979, 7999)
-_OF_TESTS: Final = range(12_000, 26_000, len(USUAL_PORTS))
+LOOPBACK_PORTS: Final = range(7979, 7999)
+_OF_TESTS: Final = range(12_000, 26_000, len(LOOPBACK_PORTS))
 """The first ports of test runs. Systems give out no port of this range for port 0."""
 _VARIABLE: Final = "_SWIMRING_FIRST_PORT"
 
 
 def loopback_ports() -> range:
     """Return the ports of this process."""
-    first = int(os.environ.get(_VARIABLE, USUAL_PORTS[0]))
-    return range(first, first + len(USUAL_PORTS))
+    first = int(os.environ.get(_VARIABLE, LOOPBACK_PORTS[0]))
+    return range(first, first + len(LOOPBACK_PORTS))
 
 
 def first_port_of_tests() -> int:

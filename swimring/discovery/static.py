@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import trio
 
-from swimring._internal.loopback_ports import USUAL_PORTS, loopback_ports
+from swimring._internal.loopback_ports import LOOPBACK_PORTS, loopback_ports
 from swimring._internal.platforms import PORT_IS_TAKEN
 from swimring.errors import ConfigError
 from swimring.identity import Address
@@ -80,7 +80,7 @@ class StaticSeeds:
 def loopback_seeds(own: Address) -> tuple[Address, ...]:
     """Return the loopback addresses at which other nodes of this machine may listen."""
     # Other nodes find a node on one of the usual ports in any case, also if a test has named that port.
-    ports = USUAL_PORTS if own.port in USUAL_PORTS else loopback_ports()
+    ports = LOOPBACK_PORTS if own.port in LOOPBACK_PORTS else loopback_ports()
     return tuple(address for port in ports if (address := Address(LOOPBACK, port)) != own)
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swimring._internal.loopback_ports import USUAL_PORTS
-from swimring.discovery import loopback_seeds, take_loopback_port
+from swimring.discovery import LOOPBACK_PORTS, loopback_seeds, take_loopback_port
 from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.testing import open_simulated_network
@@ -38,7 +37,7 @@ async def test_a_port_taken_for_datagrams_or_streams_alone_is_passed_over() -> N
 async def test_twenty_taken_ports_are_a_config_error_that_says_what_to_do() -> None:
     async with open_simulated_network(seed=1) as network:
         machine = network.at("a")
-        taken = [await take_loopback_port(machine) for _ in USUAL_PORTS]
+        taken = [await take_loopback_port(machine) for _ in LOOPBACK_PORTS]
         assert len({binding.address for binding in taken}) == 20
         with pytest.raises(ConfigError, match=r"7979 to 7998.*taken"):
             await take_loopback_port(machine)
