@@ -166,9 +166,9 @@ def test_a_change_that_is_confirmed_before_its_save_fails_although_its_stream_is
 @pytest.mark.crashes_on_purpose
 @pytest.mark.parametrize(
     ("has_bug", "reads_body", "verdict"),
-    [(False, False, "ends with HTTP status 500"), (False, True, "ends with HTTP status 500"), (True, False, "fails")],
+    [(False, False, "ends with HTTP status 502"), (False, True, "ends with HTTP status 502"), (True, False, "fails")],
 )
-def test_a_status_500_is_undecided_only_if_the_route_has_let_the_fault_pass(has_bug, reads_body, verdict):
+def test_an_error_of_the_server_is_undecided_only_if_the_route_has_let_the_fault_pass(has_bug, reads_body, verdict):
     web = web_with(count)
 
     @web.post("/goal")
@@ -211,9 +211,9 @@ async def lacks_a_fallback(mesh):
 
 @pytest.mark.crashes_on_purpose
 @pytest.mark.parametrize(
-    ("work", "verdict"), [(lets_pass, "status 500"), (lets_pass_in_a_task, "status 500"), (lacks_a_fallback, "fails")]
+    ("work", "verdict"), [(lets_pass, "status 502"), (lets_pass_in_a_task, "status 502"), (lacks_a_fallback, "fails")]
 )
-def test_a_status_500_of_another_server_is_judged_in_the_same_way(work, verdict):
+def test_an_error_of_another_server_is_judged_in_the_same_way(work, verdict):
     web = web_with(count)
 
     @web.post("/goal")
