@@ -239,7 +239,8 @@ async def test_names_may_be_members_of_an_enum(postgres, database, kind):
 
     async with open_nodes(1, app, storage=postgres.url(database), cluster=Name.CLUSTER, name=Name.NODE) as (node,):
         assert await node.call(add, "k") == 1
-    stored = postgres.execute("SELECT cluster, service, owner FROM swimring_states", database=database)
+    query = "SELECT cluster, service, owner FROM swimring_states WHERE service > ''"
+    stored = postgres.execute(query, database=database)
     assert stored == [("shops", "shop", "n1")]
     assert postgres.execute("SELECT fields FROM swimring_fields", database=database) == [({"real": 1},)]
 

@@ -74,7 +74,8 @@ async def test_connecting_outlives_its_statements_and_then_tries_silent_hosts_la
             else:
                 pytest.fail("the last host was never reached")
     for listener in silent_host.listeners:
-        listener.accept()[0].close()
+        for _ in range(2):  # the start has asked it for its timeline, too
+            listener.accept()[0].close()
         with pytest.raises(BlockingIOError):
             listener.accept()
 

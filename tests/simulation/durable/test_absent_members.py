@@ -159,7 +159,7 @@ def test_a_state_that_an_old_node_began_blank_replaces_no_row(after, openings, c
             await last.drain()
             forgetful = KeyValue("kv", int, replicas=2)
             forgetful.slots.idle = 1
-            last.setup = replace(last.setup, services=(forgetful,))
+            last.setup = replace(last.setup, services=(forgetful,), settings={**last.setup.settings, "expect": 1})
             with cluster.isolate(last):
                 await last.restart()
                 for _ in range(openings):

@@ -245,8 +245,9 @@ async def test_neither_the_old_address_of_a_member_nor_the_caller_itself_is_call
 ):
     containers = Containers(cluster, monkeypatch)
     cluster.network.set_name("all", "10.0.0.2", "10.0.0.4")
-    await containers.start("a", "10.0.0.2", join)
-    await containers.start("c", "10.0.0.4", join)
+    async with trio.open_nursery() as nursery:  # each waits while the machine of the other is silent
+        nursery.start_soon(containers.start, "a", "10.0.0.2", join)
+        nursery.start_soon(containers.start, "c", "10.0.0.4", join)
     await store.put(containers.nodes["a"], "hits", 1)
     await trio.sleep(6)
     containers.crash("c")

@@ -210,9 +210,9 @@ def test_keys_of_one_side_have_all_copies_soon_after_a_partition_in_which_the_ot
     async def scenario() -> None:
         records = Records(replicas=2)
         async with open_sim_cluster() as cluster:
-            nodes = await cluster.start(5, records.service, profile=QUICK)
+            nodes = await cluster.start(6, records.service, profile=QUICK)
             await cluster.settled()
-            left, right = nodes[:2], nodes[2:]
+            left, right = nodes[:3], nodes[3:]  # a smaller side would refuse the keys of the other
             with cluster.partition(left, right):
                 await trio.sleep(15)
                 for key in KEYS:
@@ -220,7 +220,7 @@ def test_keys_of_one_side_have_all_copies_soon_after_a_partition_in_which_the_ot
                     assert await right[0].node.call(records.read, key) == 0
             await cluster.settled()
             await trio.sleep(10)
-            assert [one.node.ownership_statistics().keys_left for one in nodes] == [0] * 5
+            assert [one.node.ownership_statistics().keys_left for one in nodes] == [0] * 6
             assert [await right[0].node.call(records.read, key) for key in KEYS] == [2] * len(KEYS)
 
     run_simulation(scenario, seed=seed)
