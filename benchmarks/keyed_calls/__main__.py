@@ -111,9 +111,7 @@ def main():
         prog="nox -s bench -- keyed_calls", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rows", nargs="+", choices=TABLE + FURTHER_ROWS, metavar="ROW", help="of %(choices)s")
-    parser.add_argument(
-        "--states", nargs="+", choices=STATES, default=["valid1k", "data30k"]
-    )
+    parser.add_argument("--states", nargs="+", choices=STATES, default=["valid1k", "data30k"])
     parser.add_argument("--at-once", nargs="+", type=int, default=[1, 64])
     parser.add_argument("--meter", choices=METERS, default="time")
     parser.add_argument("--rounds", type=int, default=5)
