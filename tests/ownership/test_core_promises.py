@@ -109,11 +109,27 @@ async def test_a_read_brings_the_only_copy_to_a_replica_first_and_counts_as_no_w
         assert a.ownership.store.get(state_key).last_write == left.last_write  # which decides after a partition
 
 
-async def test_the_error_of_a_call_with_once_waits_until_its_state_is_on_the_replica(autojump_clock):
+async def test_an_answer_waits_until_its_state_is_on_the_replica(autojump_clock):
     owned = Service("kv").own_keys(int, replicas=1)
     async with open_nodes("a", "b") as (a, b):
         key = key_of(a)
-        await a.ownership.run(owned, key, add)
+        for count in 1, 2:
+            assert await a.ownership.run(owned, key, add, access="once") == count
+            assert b.ownership.store.get(("kv", key.encode())).state == owned.dump(count)
+
+
+async def test_the_error_of_a_call_with_once_waits_until_its_state_is_on_the_replica(autojump_clock):
+    owned = Service("kv").own_keys(int, replicas=1)
+    added = trio.Event()
+
+    async def add_and_notify(own):
+        await add(own)
+        added.set()
+
+    async with open_nodes("a", "b") as (a, b), trio.open_nursery() as nursery:
+        key = key_of(a)
+        nursery.start_soon(a.ownership.run, owned, key, add_and_notify)
+        await added.wait()
         with pytest.raises(ValueError, match="refused at 1"):
             await a.ownership.run(owned, key, refuse, access="once")
         assert b.ownership.store.get(("kv", key.encode())).state == owned.dump(1)
