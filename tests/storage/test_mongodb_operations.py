@@ -53,7 +53,7 @@ WINDOW_ON_SHARDS = 2 * PAGE_ROWS
 """Queries of MongoDB name their indexes, so their plans do not depend on the number of keys, as those of SQL do."""
 MOST = {
     # The round trips with SQL, those on shards, and the rows that are examined for each result.
-    "start": (36, 32, 100),  # it includes the first scan for due rows
+    "start": (36, 40, 100),  # with the first scan for due rows, and the notes of names, rolls and fields
     "backfill": (100, 130, 15),
     "call": (4, 9, 12),
     "page": (1, 10, 1.5),
