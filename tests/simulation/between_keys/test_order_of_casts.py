@@ -27,11 +27,13 @@ async def test_a_sender_finds_its_casts_in_their_order(cluster, seed, kind):
 
     @app.on("report")
     async def report(request: Request, position: int) -> None:
-        tracks.of(request).state.append(position)
+        async with tracks.of(request).turn():
+            tracks.of(request).state.append(position)
 
     @app.on("track")
     async def track(request: Request) -> list[int]:
-        return tracks.of(request).state
+        async with tracks.of(request).turn():
+            return tracks.of(request).state
 
     node = await start(cluster, 2, app)
     for key in "abcdef":
