@@ -87,7 +87,7 @@ async def poll(request: Request) -> AsyncIterator[str]:
     own = chats.of(request)
     own.changes()
     while True:
-        yield "late" if own.state else "early"
+        yield "late" if own.view else "early"
         await trio.sleep(1)
 
 

@@ -143,15 +143,15 @@ def test_a_change_that_is_confirmed_before_its_save_fails_although_its_stream_is
     @app.on("edit")
     async def edit(channel: Channel[str, str]) -> None:
         note = notes.of(channel.request)
-        async for note.state in channel:
-            await channel.send("saved")
-            await trio.sleep(0.01)
-            if saves:
-                await note.checkpoint()
+        async for text in channel:
+            async with note.turn(save=saves):
+                note.state = text
+                await channel.send("saved")
+                await trio.sleep(0.01)
 
     @app.on("read", idempotent=True)
     async def read(request: Request) -> str:
-        return notes.of(request).state
+        return notes.of(request).view
 
     async def test(cluster):
         node = await start(cluster, app, count=2)

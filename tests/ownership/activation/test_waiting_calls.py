@@ -2,11 +2,12 @@
 
 import math
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 import trio
 
-from swimring import Request, Service
+from swimring import OwnershipLost, Request, Service
 from tests.support.simulation.quick_profile import QUICK
 
 
@@ -132,8 +133,10 @@ async def test_casts_keep_their_order_behind_deletions(cluster, options, one_at_
     @app.on("event")
     async def event(request: Request, number: int) -> None:
         begun.append(number)
-        request.own.state += 1
-        await (request.own.delete() if number % 5 == 4 else request.own.checkpoint())
+        with suppress(OwnershipLost):  # without the turn, it may have begun before a deletion
+            async with request.own.turn():
+                request.own.state += 1
+                await (request.own.delete() if number % 5 == 4 else request.own.checkpoint())
 
     [member] = await cluster.start(1, app, profile=QUICK, points=8)
     for number in range(30):

@@ -41,10 +41,10 @@ class Outbox:
 
         @app.on("change")
         async def change(request: Request, takes: float) -> None:
-            keys.of(request).state.append(1)
-            await trio.sleep(takes)
-            keys.of(request).state.append(2)
-            await keys.of(request).checkpoint()
+            async with keys.of(request).turn():
+                keys.of(request).state.append(1)
+                await trio.sleep(takes)
+                keys.of(request).state.append(2)
 
         @app.on("delete")
         async def delete(request: Request) -> None:

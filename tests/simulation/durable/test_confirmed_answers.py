@@ -16,13 +16,14 @@ async def test_an_answer_that_is_part_of_the_state_shows_no_change_of_a_later_ca
 
     @app.on("add")
     async def add(request: Request, item: str, seconds: float) -> None:
-        carts.of(request).state.append(item)
-        await trio.sleep(seconds)
+        async with carts.of(request).turn():
+            carts.of(request).state.append(item)
+            await trio.sleep(seconds)
 
     @app.on("read", idempotent=True)
     async def read(request: Request) -> Any:
         has_read.set()
-        return carts.of(request).state
+        return carts.of(request).view
 
     async def add_during_the_check():
         await has_read.wait()

@@ -1,4 +1,4 @@
-"""The end of a download confirms the state that its function has left, even if another call has written that state."""
+"""A download's block confirms the state that it has left, even if another call has written that state."""
 
 from contextlib import suppress
 
@@ -10,7 +10,7 @@ from tests.support.simulation.quick_profile import QUICK
 
 
 class Photo:
-    """One durable key with a set of tags. Its download sends a piece, and then awaits ``finish(tags, stream)``."""
+    """One durable key with a set of tags. Its download sends a piece, and then awaits ``finish(own, stream)``."""
 
     def __init__(self, finish, *, shared=False):
         app = self.app = Service("photos")
@@ -27,9 +27,9 @@ class Photo:
         @app.on("download", shared=shared)
         async def download(request: Request) -> Reply[None]:
             async def give(stream):
-                tags = request.own.state
+                assert "new" in request.own.view
                 await stream.send(b"photo")
-                await finish(tags, stream)
+                await finish(request.own, stream)
 
             return Reply(None, streams={"data": give})
 
@@ -65,7 +65,7 @@ class Photo:
 
 @pytest.mark.parametrize(("shared", "has_writer", "outage"), [(True, True, 8), (False, False, 8), (False, True, 3)])
 async def test_a_download_outlasts_an_outage_unless_it_waits_for_a_save_that_fails(cluster, shared, has_writer, outage):
-    async def take_a_second(_tags, _stream):
+    async def take_a_second(_own, _stream):
         await trio.sleep(1)
 
     photo = Photo(take_a_second, shared=shared)
@@ -73,9 +73,10 @@ async def test_a_download_outlasts_an_outage_unless_it_waits_for_a_save_that_fai
 
 
 async def test_a_download_that_repeats_the_change_of_a_failing_save_is_not_confirmed(cluster):
-    async def mark_as_seen(tags, _stream):
+    async def mark_as_seen(own, _stream):
         await trio.sleep(1)
-        tags.add("seen")  # no use of ``own.state``, and no other bytes: it looks like a download that only reads
+        async with own.turn():
+            own.state.add("seen")  # no other bytes: it looks like a block that only reads
 
     photo = Photo(mark_as_seen)
     is_confirmed = await photo.download_in_outage(cluster, 8)
@@ -83,11 +84,12 @@ async def test_a_download_that_repeats_the_change_of_a_failing_save_is_not_confi
 
 
 async def test_a_function_that_ends_its_stream_amid_a_change_gets_its_input_and_saves_no_half(cluster):
-    async def replace_tags(tags, stream):
-        tags.clear()
-        await stream.send_eof()
-        async for piece in stream:
-            tags.add(bytes(piece).decode())
+    async def replace_tags(own, stream):
+        async with own.turn():
+            own.state.clear()
+            await stream.send_eof()
+            async for piece in stream:
+                own.state.add(bytes(piece).decode())
 
     photo = Photo(replace_tags)
     await photo.start(cluster)

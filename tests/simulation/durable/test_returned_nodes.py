@@ -90,8 +90,9 @@ async def test_the_return_of_a_member_costs_a_called_key_one_read_and_casts_keep
 
     @app.on("add")
     async def add(request: Request, number: int) -> None:
-        request.own.state += 1
-        begun.append(number)
+        async with request.own.turn():
+            request.own.state += 1
+            begun.append(number)
 
     def rows_checked():
         return owner.node.ownership_statistics().storage.statements["check"].keys

@@ -46,7 +46,7 @@ class Chats:
             chats.of(request).state.user = user
 
         async def read(request: Request) -> tuple[int, list[Record[kind]]]:
-            count, found = chats.of(request).state.count, []
+            count, found = chats.of(request).view.count, []
             while page := await messages.of(request).page(after=found[-1].id if found else None, limit=1_000):
                 found += page
                 if len(page) < 1_000:

@@ -35,8 +35,9 @@ def draw_service(rng: random.Random, lines: list[str]) -> Service:
     async def add(request: Request, takes: float) -> int:
         lines.append(f"{trio.current_time():.3f} {request.node.name} adds to {request.key}")
         await trio.sleep(takes)
-        request.own.state += 1
-        return request.own.state
+        async with request.own.turn():
+            request.own.state += 1
+            return request.own.state
 
     app.on("add")(add)
     app.on("add once", once=True)(add)

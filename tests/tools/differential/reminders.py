@@ -49,7 +49,7 @@ class Program:
 
         @self.app.on("read", idempotent=True)
         async def read(request: Request) -> tuple[int, int]:
-            return request.own.state, request.own.checkpoints
+            return request.own.view, request.own.checkpoints
 
         for name, kind in KINDS.items():
             keys.on_reminder(name, **kind)(self._handler())
