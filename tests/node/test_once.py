@@ -36,9 +36,9 @@ class TooLittle(Exception):
 class Bank:
     """A service with handlers that take effect once."""
 
-    def __init__(self, *, one_at_a_time: bool = True, replicas: int = 0) -> None:
+    def __init__(self, *, replicas: int = 0) -> None:
         self.service = Service("bank", errors=[TooLittle])
-        accounts = self.accounts = self.service.own_keys(Account, one_at_a_time=one_at_a_time, replicas=replicas)
+        accounts = self.accounts = self.service.own_keys(Account, replicas=replicas)
 
         @self.service.on("pay", once=True)
         async def pay(request: Request, amount: int, wait: float = 0.0) -> int:
@@ -136,9 +136,10 @@ def test_a_checkpoint_beside_the_handler_waits_for_its_end() -> None:
         own = bank.accounts.of(request)
         async for _ in own.changes():
             await trio.sleep(0.1)  # the payment has begun
-            await own.checkpoint()
+            async with own.turn():
+                await own.checkpoint()
             kept_at.append(trio.current_time())
-            yield own.state.money
+            yield own.view.money
 
     async def scenario(node: Node) -> None:
         async with node.open(follow, "ann") as moneys, trio.open_nursery() as nursery:
@@ -172,21 +173,6 @@ def test_a_call_without_a_key_is_refused() -> None:
             await node.call(bank.pay, None, 5)
 
     on_one_node(bank, scenario)
-
-
-def test_a_change_before_an_await_is_logged_when_calls_run_side_by_side(caplog: pytest.LogCaptureFixture) -> None:
-    bank = Bank(one_at_a_time=False)
-
-    async def scenario(node: Node) -> None:
-        await node.call(bank.replace, "ann", 7)
-        caplog.clear()
-        await node.call(bank.replace, "ann", 8)
-        assert not caplog.records
-        await node.call(bank.pay, "ann", 5, wait=0.1)
-
-    on_one_node(bank, scenario)
-    (record,) = [record for record in caplog.records if record.levelname == "ERROR"]
-    assert "make changes after the last await" in record.getMessage()
 
 
 async def yields(request: Request) -> AsyncIterator[int]:

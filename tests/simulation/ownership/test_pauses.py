@@ -75,13 +75,13 @@ def test_checkpoints_that_wait_for_the_end_of_a_pause_keep_the_last_state(seed: 
     async def add(request: Request) -> int:
         await trio.sleep(0.1)
         own = sums.of(request)
-        own.state += 1
-        await own.checkpoint()
-        return own.state
+        async with own.turn():
+            own.state += 1
+            return own.state
 
     @app.on("read", idempotent=True)
     async def read(request: Request) -> int:
-        return sums.of(request).state
+        return sums.of(request).view
 
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:
@@ -115,8 +115,8 @@ def test_a_state_that_is_too_large_fails_no_other_checkpoint_after_a_pause(seed:
     async def write(request: Request, text: str) -> None:
         await trio.sleep(0.1)
         own = notes.of(request)
-        own.state = text
-        await own.checkpoint()
+        async with own.turn():
+            own.state = text
 
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:

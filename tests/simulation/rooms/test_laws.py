@@ -184,13 +184,11 @@ class Room:
     async def work(self, own):
         while not self.is_broken:
             await trio.sleep(self.gap)
-            async with own.turn():
+            async with own.turn(save=self.saves):
                 own.state.begun += 1
                 await trio.sleep(self.block_takes)
                 own.state.ended += 1
                 self.blocks += 1
-                if self.saves:
-                    await own.checkpoint()
         raise LookupError
 
     @asynccontextmanager

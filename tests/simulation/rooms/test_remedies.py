@@ -91,8 +91,9 @@ async def test_a_task_waits_for_the_creation_of_its_key(game, has_remedy):
             async for state in request.own.changes():
                 if state is not None:
                     break
-        if request.own.exists:
-            await add_one(request)
+        async with request.own.turn():
+            if request.own.exists:
+                await add_one(request)
 
     async def create(request):
         await trio.sleep(0.1)

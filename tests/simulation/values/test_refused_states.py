@@ -83,11 +83,11 @@ def test_a_key_goes_on_from_its_last_good_state(how: str, caplog) -> None:
             owner = cluster.owner_of("k")
             node = next(one for one in nodes if one is not owner).node
             assert await node.call(bid, "k") == 1
-            for handler, then in ((edit_plainly, "checkpoint"), (edit_plainly, "remind"), (edit_once, "")):
+            plain_edits = [(edit_plainly, then) for then in ("checkpoint", "remind", "")]
+            for handler, then in (*plain_edits, (edit_once, "")):
                 with pytest.raises(CallError, match=r"ends.*has no time zone|at most 524288"):
                     await node.call(handler, "k", how, then)
                 assert await node.call(read, "k") == 1
-            await node.call(edit_plainly, "k", how, "")  # no checkpoint has refused it
             assert await node.call(bid, "k") == 2
             await node.call(edit_plainly, "k", how, "repair")
             assert await node.call(bid, "k") == 103

@@ -1,4 +1,4 @@
-"""A state in memory that cannot be stored gets a warning while its key still has it."""
+"""A state with ``sync=False`` that cannot be stored gets a warning while its key still has it."""
 
 import itertools
 from collections import deque
@@ -32,7 +32,7 @@ class Room:
 async def a_minute_after(changes, *, holds_for=0, is_followed=False):
     """Change one room, keep another one busy, and return whether the first still has its changes."""
     app = Service("rooms")
-    rooms = app.own_keys(Room, replicas=0)
+    rooms = app.own_keys(Room, replicas=0, sync=False)
 
     @app.on("change")
     async def change(request: Request) -> None:
@@ -99,7 +99,7 @@ def test_a_state_that_fits_between_its_calls_gets_no_warning(changes, holds_for,
 @pytest.mark.loses_data_on_purpose
 def test_the_key_that_was_called_last_does_not_wait_for_the_other_open_ones(caplog):
     app = Service("counts")
-    counts = app.own_keys(int, replicas=0)
+    counts = app.own_keys(int, replicas=0, sync=False)
 
     @app.on("put")
     async def put(request: Request, count: Any) -> None:
@@ -131,7 +131,7 @@ async def test_the_trial_of_a_union_or_of_a_part_that_pydantic_reads_draws_no_id
         last: Ticket | Note | None = None
 
     app = Service("halls")
-    halls = app.own_keys(Hall, replicas=0)
+    halls = app.own_keys(Hall, replicas=0, sync=False)
 
     @app.on("sell")
     async def sell(request: Request) -> int:
@@ -156,13 +156,14 @@ async def start_as_in_production(cluster, app):
     return member.node
 
 
+@pytest.mark.usefixtures("no_turn_check")
 async def test_production_calls_no_registered_dump_on_trial(cluster):
     class Numbers(itertools.count):
         pass
 
     register(Numbers, dump=next, load=Numbers)
     app = Service("queues")
-    queues = app.own_keys(dict[str, Numbers], replicas=0)
+    queues = app.own_keys(dict[str, Numbers], replicas=0, sync=False)
 
     @app.on("take")
     async def take(request: Request) -> int:
@@ -181,7 +182,7 @@ async def test_production_warns_of_a_plain_state_that_is_too_large(cluster, capl
         photos: deque[bytes] = field(default_factory=deque)
 
     app = Service("albums")
-    albums = app.own_keys(Album, replicas=0)
+    albums = app.own_keys(Album, replicas=0, sync=False)
 
     @app.on("add")
     async def add(request: Request) -> None:
