@@ -1,7 +1,7 @@
 """The *hand-off*: what a key that moves or closes leaves for its next owner.
 
 Unlike a commit, a hand-off never waits. The backend takes it at once, and passes it on to the next owner.
-So a change without a checkpoint survives a planned move, though not a crash.
+So a change whose save was put off survives a planned move, though not a crash.
 
 A working state is invalid if no write can store it, because its type or its size is wrong. From ``working_state``:
 
