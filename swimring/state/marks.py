@@ -19,7 +19,7 @@ from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
 from swimring.errors import ConfigError, RemoteProtocolError
 
-from .reminders import MAX_REMINDERS, StoredReminder
+from .reminders import MAX_REMINDERS, OF_OUTBOX, StoredReminder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -96,7 +96,7 @@ def check_not_reserved(name: str) -> None:
     """Check that a program may give a reminder this name.
 
     Raises:
-        ConfigError: it is that of the mark.
+        ConfigError: it is that of the mark, or of sent calls.
     """
-    if name == _NAME:
+    if name == _NAME or name in OF_OUTBOX:
         raise ConfigError("reminder", name, "this name is reserved; choose another one")

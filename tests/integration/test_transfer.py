@@ -37,7 +37,7 @@ async def test_transfers_in_both_directions_keep_the_sum_exact(wallets, tcp_post
         day = Day(cluster, servers[0].node, servers, USERS)  # that node is the member in the process of the test
         await day.run(pay, rate=20, may_raise=ValueError, give_up_within=0.01, evening=0)
         with trio.fail_after(2 * HANGS):
-            while any(wallet.in_flight for wallet in await read_wallets()):  # noqa: ASYNC110 - the page has no stream
+            while sum(one.coins for one in await read_wallets()) != 100 * len(USERS):  # noqa: ASYNC110 - no stream
                 await trio.sleep(0.5)
         coins = [wallet.coins for wallet in await read_wallets()]
     assert set(coins) != {100}

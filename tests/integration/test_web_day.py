@@ -219,7 +219,7 @@ async def coins_at_rest(url):
     earlier = None
     while True:
         wallets = [await post(f"{url}/wallets/show?key={user}", "show") for user in USERS]
-        if wallets == earlier and not any(wallet["in_flight"] for wallet in wallets):
+        if wallets == earlier and sum(wallet["coins"] for wallet in wallets) == 100 * len(USERS):
             return [wallet["coins"] for wallet in wallets]
         earlier = wallets
         await trio.sleep(1)

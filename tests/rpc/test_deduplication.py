@@ -13,7 +13,7 @@ import trio.testing
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.calls import OutgoingCall, give_meaning, mark_unchanged
 from swimring.codec import decode, encode
-from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, Overloaded
+from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, Overloaded, RetryDiverged
 from swimring.identity import AttemptCallId, CallId
 from swimring.rpc import AttemptCalls, ReminderCalls, derive_ids
 from swimring.rpc.deduplication import inner_calls, outer_call
@@ -232,8 +232,12 @@ async def test_a_call_that_was_never_sent_leaves_no_note(autojump_clock):
 
 @pytest.mark.parametrize("repeats_too", [False, True])
 async def test_changed_arguments(autojump_clock, caplog, repeats_too):
-    with step(await notes_after(step(age=None), "paid")) as again:
+    async def call_in_child_task():  # it has no place
         await Receiver("paid").request(again, OutgoingCall("wallets", "debit", "ada", {"cents": 2}))
+
+    with step(await notes_after(step(age=None), "paid")) as again:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call_in_child_task)
         if repeats_too:
             await Receiver().request(again)
     assert events_in(caplog) == ["once.changed"] * (not repeats_too)
@@ -249,9 +253,22 @@ async def test_undone_call(autojump_clock, caplog):
             await receiver.request(first, OutgoingCall("wallets", "refund", "ada"))
     notes = first.notes()
     assert events_in(caplog) == ["once.undone"]
-    with step(notes) as second:
+    with pytest.raises(RetryDiverged, match="Undo in a step"), step(notes) as second:
         await receiver.request(second)
-    assert events_in(caplog) == ["once.undone"] * 2, "it succeeds without the refund, which has counted"
+    assert events_in(caplog) == ["once.undone", "once.diverged"], "it lacks the refund, which has counted"
+
+
+@pytest.mark.parametrize("calls", [1, 2])
+async def test_notes_of_release_0_15_refuse_a_call_only_if_its_place_is_known(autojump_clock, calls):
+    with step(age=None) as first:
+        for _ in range(calls):
+            await Receiver("paid").request(first)
+    has_all, notes = decode(first.notes())
+    other = OutgoingCall("wallets", "debit", "ada", {"cents": 2})
+    receiver = Receiver("paid")
+    with suppress(RetryDiverged), step(encode([has_all, [note[:7] for note in notes]])) as again:
+        await receiver.request(again, other)
+    assert len(receiver.ids) == calls - 1
 
 
 NAME = b"the hash1"

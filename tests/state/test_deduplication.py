@@ -140,12 +140,13 @@ def test_a_stored_error_above_the_limit_is_forgotten_so_that_the_table_fits_into
 
 
 @pytest.mark.parametrize("exist", [False, True])
-def test_receipts_are_read_only_for_a_derived_repetition_that_the_table_lacks(exist: bool) -> None:
+def test_receipts_are_read_only_for_a_named_call_or_a_derived_repetition_that_the_table_lacks(exist: bool) -> None:
     answers = CallAnswers()
     answers.use_receipts(lambda *_: None, exist=exist, idle=0)
     known = CallId(caller=b"any hash", number=1, age=1)
     answers.add(known, b"", now=0)
     unknown = replace(known, number=2)
-    others = known, replace(unknown, age=None), replace(unknown, lowest=1), replace(unknown, number=FIRST_NAMED)
+    others = known, replace(unknown, age=None), replace(unknown, lowest=1)
+    assert answers.may_have_receipt(replace(unknown, number=FIRST_NAMED, age=None)) == exist
     assert answers.may_have_receipt(unknown) == exist
     assert not any(map(answers.may_have_receipt, others))

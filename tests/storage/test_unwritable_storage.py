@@ -122,7 +122,7 @@ async def test_an_export_that_falls_back_to_a_lagging_standby_reads_the_key_agai
         replicated.standby.wait_until("SELECT pg_get_wal_replay_pause_state() = 'paused'")
         await add_one(node, "second")
         with closing(ExportedKey(b"k")) as exported:
-            await exported.read(ask, "chats", with_receipts=True)
+            await exported.read(ask, "chats")
         if grows == "records":
             assert (exported.state_line.records.count, exported.state_line.records.last_ids) == (1, {"lines": 1})
         assert "may be out of date" in (warnings[-1] or "")

@@ -97,6 +97,9 @@ async def reset(request: Request, reminder: Reminder) -> None:
     await own.remind("reset", at=datetime(2030, 1, 1, tzinfo=UTC))
     await own.remind("reset", after="5")  # type: ignore[arg-type]
     await own.forget_reminder("reset")
+    await own.send(add, "k", by=1)
+    await own.send(add, "k", "1")  # type: ignore[arg-type]
+    await own.send(add, "k")  # type: ignore[call-arg]
 
 
 @counters.on_reminder("wrong")  # type: ignore[type-var]

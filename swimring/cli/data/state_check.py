@@ -33,7 +33,7 @@ from swimring.mux import decode_failure
 from swimring.recipes import Workflows
 from swimring.recipes.workflows.run_state import RunState
 from swimring.service import Endpoint
-from swimring.state import LINK, MAX_STATE_BYTES, STORED_ERROR, read_reminders
+from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, STORED_ERROR, read_reminders
 
 from .state import Prefix, read_export, read_service
 from .state_client import StateClient
@@ -217,6 +217,10 @@ class _Trial:
             if reminder.attempt and not isinstance(service, Workflows):  # the reminder of a run makes no calls itself
                 self._add_repeated(reminder_location)
             with self._trying(reminder_location):
+                if reminder.name in OF_OUTBOX:
+                    if not owned.sends:
+                        raise SwimringError("its own_keys lacks sends=True")
+                    continue
                 if owned.reminder_handler(reminder.name) is None:
                     raise SwimringError("the program has no handler for it")
                 data = owned.load_reminder_data(reminder.name, reminder.data)

@@ -38,8 +38,10 @@ def shop(reminder_name, tokens):
     return app, share, read
 
 
-@pytest.mark.parametrize(("reminder_name", "most"), [("send", 2), ("send anew", 1)])
-async def test_a_call_that_gains_a_token_counts_once_only_from_a_new_reminder(cluster, reminder_name, most):
+@pytest.mark.parametrize(("reminder_name", "is_refused"), [("send", True), ("send anew", False)])
+async def test_a_call_that_gains_a_token_is_refused_unless_it_is_from_a_new_reminder(
+    cluster, caplog, reminder_name, is_refused
+):
     old, share, read = shop("send", {"send": {}})
     new, _, _ = shop(reminder_name, {"send": {}, reminder_name: {"token": "t1"}})
     day = await Day.begin(cluster, old)
@@ -47,5 +49,7 @@ async def test_a_call_that_gains_a_token_counts_once_only_from_a_new_reminder(cl
         server.setup = replace(server.setup, services=(new,))
     await day.run(lambda visit: day.node.call(share, visit.user, visit.friend, visit.id), evening=60)
     items = Counter([item for user in USERS for item in await day.node.call(read, user)])
-    day.assert_each_counts_once(items.keys())
-    assert max(items.values()) == most
+    assert max(items.values()) == 1
+    assert any(getattr(record, "event", "") == "once.diverged" for record in caplog.records) == is_refused
+    if not is_refused:
+        day.assert_each_counts_once(items.keys())

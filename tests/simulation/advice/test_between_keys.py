@@ -32,24 +32,13 @@ async def test_an_outbox_delivers_each_post_once_between_mutual_friends(cluster,
     assert "turn.deadlock" not in {getattr(record, "event", "") for record in caplog.records}
 
 
-async def test_a_fan_out_that_checks_its_errors_reaches_each_friend_once(cluster):
+async def test_a_fan_out_reaches_more_friends_than_a_key_can_have_calls(cluster):
     posts, read = posts_and_reader()
-
-    @posts.app.on("announce", once=True)
-    async def announce(request: Request, text: str) -> None:
-        await posts.walls.of(request).remind("send to all", after=0, data=(USERS[:3], text))
-
-    @posts.app.middleware
-    async def fail_sometimes(request, call_next):
-        if request.message["cmd"] == "receive" and day.dice.random() < 0.05:
-            raise ValueError("not now")
-        return await call_next(request)
-
-    day = await Day.begin(cluster, posts.app)
-    await day.run(lambda visit: day.node.call(announce, visit.user, visit.id), evening=60)
-    first, second, third = [sorted(await day.node.call(read, user)) for user in USERS[:3]]
-    assert first == second == third
-    day.assert_each_counts_once(first)
+    [one] = await cluster.start(1, posts.app)
+    friends = [f"friend {number}" for number in range(1_050)]
+    await one.node.call(posts.announce, "ada", "hello", friends)
+    await trio.sleep(30)
+    assert [wall.value for wall in (await one.node.call_many(read, friends)).values()] == [["hello"]] * len(friends)
 
 
 async def coins_of_pairs_after_a_day(cluster, wallets, pay, friend_of):
@@ -60,7 +49,6 @@ async def coins_of_pairs_after_a_day(cluster, wallets, pay, friend_of):
 
     await day.run(act, may_raise=ValueError, evening=40)
     found = {user: await day.node.call(wallets.show, user) for user in {*USERS, *map(friend_of, day.visits)}}
-    assert not any(wallet.in_flight for wallet in found.values())
     assert any(wallet.coins != 100 for wallet in found.values())
     return {found[visit.user].coins + found[friend_of(visit)].coins for visit in day.visits}
 
@@ -71,51 +59,28 @@ async def test_transfers_in_both_directions_keep_the_sum(cluster):
 
 
 @pytest.mark.parametrize("trouble", ["raises", "hangs"])
-async def test_a_transfer_that_is_repeated_after_minutes_and_a_power_cut_credits_once(cluster, trouble):
+@pytest.mark.parametrize(("coins", "ada", "bob"), [(5, 95, 90), (40, 100, 85)], ids=["credited", "refunded"])
+async def test_a_transfer_that_is_repeated_after_a_power_cut_keeps_its_outcome(cluster, trouble, coins, ada, bob):
     wallets, mended = program_of(PAGE, "# wallets.py"), trio.Event()
 
     @wallets.app.middleware
-    async def keep_from_settling(request, call_next):
-        if request.message["cmd"] == "settle" and not mended.is_set():
-            if trouble == "hangs":
-                await trio.sleep_forever()
-            raise ConnectionError
-        return await call_next(request)
-
-    [one] = await cluster.start(1, wallets.app)
-    await one.node.call(wallets.pay, "ada", "bob", 5)
-    for _ in range(4):  # both states change between the attempts
-        await trio.sleep(40)
-        await one.node.call_many(wallets.credit, ["ada", "bob"], 1)
-    await cluster.power_cut()
-    mended.set()
-    await trio.sleep(400)
-    found = [await one.node.call(wallets.show, user) for user in ("ada", "bob")]
-    assert found == [wallets.Wallet(99), wallets.Wallet(109)]
-
-
-@pytest.mark.parametrize("trouble", ["raises", "hangs"])
-async def test_a_refunded_transfer_stays_refused_when_the_other_wallet_could_take_it(cluster, trouble):
-    wallets, mended = program_of(PAGE, "# wallets.py"), trio.Event()
-
-    @wallets.app.middleware
-    async def lose_the_answer_of_the_refund(request, call_next):
+    async def lose_the_answer_of_the_credit(request, call_next):
         answer = await call_next(request)
-        if request.message["cmd"] == "settle" and request.key == "ada" and not mended.is_set():
+        if request.message["cmd"] == "credit" and request.key == "bob" and not mended.is_set():
             if trouble == "hangs":
                 await trio.sleep_forever()
             raise ConnectionError
         return answer
 
     [one] = await cluster.start(1, wallets.app)
-    await one.node.call(wallets.pay, "ada", "bob", 40)
+    await one.node.call(wallets.pay, "ada", "bob", coins)
     for _ in range(3):
         await trio.sleep(40)
         await one.node.call(wallets.pay, "bob", "eve", 5)
     await cluster.power_cut()
     mended.set()
     await trio.sleep(400)
-    assert [(await one.node.call(wallets.show, user)).coins for user in ("ada", "bob", "eve")] == [100, 85, 115]
+    assert [(await one.node.call(wallets.show, user)).coins for user in ("ada", "bob", "eve")] == [ada, bob, 115]
 
 
 async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(cluster):
@@ -125,7 +90,7 @@ async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(clu
     @wallets.app.on("pay at once", once=True)
     async def pay(request: Request, to: str, coins: int) -> None:
         wallets.wallets.of(request).state.coins -= coins
-        await request.node.call(wallets.credit, to, coins)
+        await request.node.call(wallets.credit, to, coins, request.key_text)
         await trio.sleep(0.01)
 
     assert max(await coins_of_pairs_after_a_day(cluster, wallets, pay, lambda visit: f"shop of {visit.user}")) > 200
@@ -162,16 +127,16 @@ async def test_a_reminder_that_is_set_again_has_another_id(cluster):
     assert ids[0] == ids[1] != ids[-1]
 
 
-async def test_a_named_call_counts_once_only_for_a_minute(cluster):
+async def test_a_named_call_counts_once_also_after_a_minute(cluster):
     wallets = program_of(PAGE, "# wallets.py")
     [one] = await cluster.start(1, wallets.app)
     coins = []
     for pause in (0, 50, 70):
         await trio.sleep(pause)
-        await one.node.call(wallets.credit, "ada", 0)  # another customer's write drops the old answers
-        await one.node.repeated_as("order 1").call(wallets.credit, "ada", 1)
+        await one.node.call(wallets.credit, "ada", 0, "bob")  # another customer's write drops the old answers
+        await one.node.repeated_as("order 1").call(wallets.credit, "ada", 1, "bob")
         coins.append((await one.node.call(wallets.show, "ada")).coins)
-    assert coins == [101, 101, 102]
+    assert coins == [101, 101, 101]
 
 
 async def test_a_declined_card_is_reported_to_its_key_once(cluster):
@@ -225,18 +190,14 @@ async def test_a_friend_who_fails_for_minutes_gives_no_other_friend_a_text_twice
     (posts, read), mended = posts_and_reader(), trio.Event()
     friends = [f"friend{number}" for number in range(100)]
 
-    @posts.app.on("announce", once=True)
-    async def announce(request: Request) -> None:
-        await posts.walls.of(request).remind("send to all", after=0, data=(friends, "news"))
-
     @posts.app.middleware
     async def fail_for_one(request, call_next):
-        if request.key == friends[0] and not mended.is_set():
-            await trio.sleep_forever()
+        if request.key == friends[0]:
+            await mended.wait()
         return await call_next(request)
 
     day = await Day.begin(cluster, posts.app)
-    await day.node.call(announce, "ada")
+    await day.node.call(posts.announce, "ada", "news", friends)
     await day.run(lambda visit: day.node.call(posts.receive, friends[1 + visit.number % 99], visit.id), evening=100)
     mended.set()
     await trio.sleep(140)
@@ -244,7 +205,7 @@ async def test_a_friend_who_fails_for_minutes_gives_no_other_friend_a_text_twice
 
 
 @pytest.mark.parametrize(("pause", "total"), [(0, 195), (10, 200)])
-async def test_a_repair_overwrites_a_transfer_unless_its_reminder_has_finished(cluster, pause, total):
+async def test_a_repair_overwrites_a_transfer_unless_it_has_arrived(cluster, pause, total):
     wallets = program_of(PAGE, "# wallets.py")
 
     @wallets.app.middleware
@@ -258,7 +219,7 @@ async def test_a_repair_overwrites_a_transfer_unless_its_reminder_has_finished(c
         return await one.node.peer(one.name).request(message)
 
     [one] = await cluster.start(1, wallets.app)
-    await one.node.call(wallets.credit, "bob", 1000)  # the refusal creates the key
+    await one.node.call(wallets.credit, "bob", 0, "eve")
     await one.node.call(wallets.pay, "ada", "bob", 5)
     await trio.sleep(pause)
     state, reminders, *_ = await operate("read_key")

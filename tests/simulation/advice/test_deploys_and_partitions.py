@@ -160,7 +160,7 @@ async def test_transfers_on_both_sides_of_a_partition_keep_the_sum(cluster):
         await cut_off_each_in_turn(cluster, nodes)
     await trio.sleep(90)
     found = [await nodes[0].node.call(wallets.show, user) for user in USERS[:4]]
-    assert any(wallet.refusals for wallet in found)
+    assert any(wallet.refunds for wallet in found)
     assert sum(wallet.coins for wallet in found) == 400
 
 

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from swimring import CallError, ConnectionLost, NodeView, OwnershipLost, Request, Service
+from swimring import CallError, ConnectionLost, NodeView, OwnershipLost, Reminder, Request, Service
 from swimring.recipes import Run, Schedule
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
@@ -29,7 +29,17 @@ def new_poll():
 
 async def test_tabs_pass_each_drink_on_to_the_poll_and_can_be_followed_and_listed(cluster):
     poll = new_poll()
-    tabs = program_of("guide/state.md", "# tabs.py", "async def order", vote=poll.vote, Choice=str)
+    tabs = program_of("guide/state.md", "# tabs.py")
+
+    @tabs.app.on("order", once=True)
+    async def order(request: Request, drink: str) -> None:
+        tabs.tabs.of(request).state.drinks.append(drink)
+        await tabs.tabs.of(request).remind("count", data=drink, after=0)
+
+    @tabs.tabs.on_reminder("count", shared=True)
+    async def count(request: Request, reminder: Reminder[str]) -> None:
+        await request.node.call(poll.vote, "drinks", reminder.data)
+
     day = await Day.begin(cluster, poll.app, tabs.app)
     await day.node.call_many(tabs.open_tab, USERS, "ada")
     followed = {user: [] for user in USERS}
@@ -41,7 +51,7 @@ async def test_tabs_pass_each_drink_on_to_the_poll_and_can_be_followed_and_liste
                 followed[user] = tab.drinks
 
     async def act(visit):
-        await day.node.call(tabs.order, visit.user, visit.id)
+        await day.node.call(order, visit.user, visit.id)
         if visit.user == USERS[0]:
             assert sorted([key async for key in day.node.keys(tabs.tabs)]) == sorted(USERS)
 

@@ -137,22 +137,20 @@ async def test_a_late_charge_with_an_id_keeps_its_key_from_expiring_and_changes_
     assert [key async for key in day.node.keys(bills)] == []
 
 
-async def test_two_equal_transfers_of_one_call_both_arrive_with_different_ids(cluster):
+async def test_two_equal_transfers_of_one_call_both_arrive(cluster):
     wallets = program_of("guide/between-keys.md", "# wallets.py")
 
     @wallets.app.on("pay twice", once=True)
     async def pay_twice(request: Request, to: str) -> None:
         own = wallets.wallets.of(request)
-        for transfer in (f"{own.call_id} 1", f"{own.call_id} 2"):
+        for _ in range(2):
             own.state.coins -= 1
-            own.state.in_flight[transfer] = 1
-            await own.remind("deliver", after=0, id=transfer, data=(to, 1))
+            await own.send(wallets.credit, to, 1, request.key_text)
 
     day = await Day.begin(cluster, wallets.app)
     await day.run(lambda visit: day.node.call(pay_twice, visit.user, visit.friend), evening=40)
     found = [await day.node.call(wallets.show, user) for user in USERS]
     assert sum(wallet.coins for wallet in found) == 100 * len(USERS)
-    assert not any(wallet.in_flight for wallet in found)
 
 
 class SoldOut(Exception):

@@ -56,7 +56,7 @@ def test_a_late_upgrade_keeps_a_drawn_id_only_if_it_fills_missing_ones(only_if_m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_named", [False, True])
-async def test_a_name_lets_the_call_of_a_reminder_count_again_after_a_minute(cluster, is_named):
+async def test_the_call_of_a_reminder_counts_once_after_a_minute_with_or_without_a_name(cluster, is_named):
     app, counts, add = counters()
 
     @app.on("post", once=True)
@@ -74,7 +74,7 @@ async def test_a_name_lets_the_call_of_a_reminder_count_again_after_a_minute(clu
     for _ in range(16):
         await trio.sleep(10)
         count = await server.node.call(add, "bob", 1000)
-    assert (count % 1000 > 1) == is_named
+    assert count % 1000 == 1
 
 
 async def test_a_start_after_a_failed_run_counts_its_named_rows_again(cluster):

@@ -3,10 +3,8 @@
 import pytest
 import trio
 
-from swimring import Request
 from swimring.recipes import Cache, Locks, WorkflowRun, Workflows
 from tests.support.simulation.ordinary_day import Day
-from tests.support.suite.page_programs import program_of
 
 pytestmark = [pytest.mark.costly, pytest.mark.usefixtures("seed")]
 
@@ -53,25 +51,6 @@ async def test_each_round_of_a_run_starts_a_child_only_with_a_new_id(cluster, dr
     await monthly.start(one.node, "o1", 1)
     await monthly.result(one.node, "o1")
     assert (await orders.counts(one.node))["done"] == 1 + children
-
-
-@pytest.mark.parametrize(("has_own_id", "total"), [(False, 290), (True, 300)])
-async def test_two_transfers_of_one_call_need_different_ids(cluster, has_own_id, total):
-    bank = program_of("guide/between-keys.md", "# wallets.py")
-
-    @bank.app.on("split", once=True)
-    async def split(request: Request) -> None:
-        own = bank.wallets.of(request)
-        for to in "bob", "eve":
-            transfer = f"{own.call_id} {to}" if has_own_id else own.call_id
-            own.state.coins -= 10
-            own.state.in_flight[transfer] = 10
-            await own.remind("deliver", after=0, id=transfer, data=(to, 10))
-
-    [one] = await cluster.start(1, bank.app)
-    await one.node.call(split, "ada")
-    await trio.sleep(2)
-    assert sum([(await one.node.call(bank.show, name)).coins for name in ("ada", "bob", "eve")]) == total
 
 
 async def test_a_near_copy_keeps_a_none_beyond_missing_for(cluster):

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import trio
 
-from swimring import Reminder, Request, Service
+from swimring import Reminder, Request, Service, retries_may_differ
 from swimring.recipes import KeyValue, Locks, Run, Schedule, Step, WorkflowRun, Workflows
 from swimring.rpc.deduplication.derived_ids import DerivedIds
 from tests.support.state.between_keys import logged, start
@@ -34,17 +34,17 @@ async def totals_of_moved_job(cluster, work, *keys):
     return [await totals.get(cluster.running[0].node, key) for key in keys]
 
 
-async def test_a_moved_job_that_begins_anew_pays_once_and_is_named_in_the_log(cluster, caplog):
+async def test_a_moved_job_that_begins_anew_pays_once_and_is_refused_without_names(cluster, caplog):
     async def work(node, totals):
         for row in range(20):
             await trio.sleep(0.5)
             await totals.add(node, f"account {row}", 100)
             await totals.add(node, "paid")
 
-    assert await totals_of_moved_job(cluster, work, "account 0", "paid") == [100, 20]
-    [line] = logged(caplog, "once.ambiguous")
-    assert "the job 'pay'" in line
-    assert 'repeated_as(f"row {id}")' in line
+    assert await totals_of_moved_job(cluster, work, "account 0", "paid") == [100, 8]
+    [line] = logged(caplog, "once.diverged")
+    assert "repeated_as" in line
+    assert "retries_may_differ" in line
 
 
 async def test_a_moved_job_that_goes_on_counts_each_row_by_its_argument_or_name(cluster):
@@ -52,7 +52,8 @@ async def test_a_moved_job_that_goes_on_counts_each_row_by_its_argument_or_name(
 
     async def work(node, totals):
         while rows:
-            await totals.add(node, "cents", rows[-1])
+            with retries_may_differ():
+                await totals.add(node, "cents", rows[-1])
             await totals.add(node.repeated_as(f"row {rows[-1]}"), "rows")
             await trio.sleep(0.5)
             rows.pop()

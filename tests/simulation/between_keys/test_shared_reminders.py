@@ -48,7 +48,7 @@ class Outbox:
 
         @app.on("delete")
         async def delete(request: Request) -> None:
-            await keys.of(request).delete()
+            await keys.of(request).delete(drop_messages=True)
 
         @app.on("show", idempotent=True, shared=True)
         async def show(request: Request) -> list[int] | None:

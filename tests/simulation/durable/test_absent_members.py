@@ -188,7 +188,7 @@ async def state_command(node, cmd, key, **fields):
 def test_the_way_back_loses_nothing_and_a_second_roll_ignores_the_stale_rows(stops_all):
     async def main():
         async with roll(3) as (cluster, *nodes):
-            exported = {key: (await state_command(nodes[0], "read_state", key))[0] for key in KEYS}
+            exported = {key: (await state_command(nodes[0], "read_key", key))[0] for key in KEYS}
             for node in nodes if stops_all else ():
                 await node.drain()
             for node in nodes:

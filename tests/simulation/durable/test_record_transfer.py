@@ -28,7 +28,7 @@ async def export(ask, key=b"k"):
     """Return the lines of a key, after their way through a file."""
     exported = ExportedKey(key)
     try:
-        await exported.read(ask, "chats", with_receipts=True)
+        await exported.read(ask, "chats")
         return [read_line(json.dumps(to_document(line))) for line in exported.lines()]
     finally:
         exported.close()
@@ -148,7 +148,8 @@ def test_receipts_and_answers_move_with_their_key_without_those_of_later_calls()
         return add
 
     async def read(own, mine):
-        return [await own.open_records()[0].read_receipt(call) for call in (b"early", b"late")]
+        found = await own.open_records()[0].read_receipts(frozenset([b"early", b"late"]))
+        return [found.get(b"early"), found.get(b"late")]
 
     async def scenario(cluster, chats, node):
         async def call_meanwhile(message):

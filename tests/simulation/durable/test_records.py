@@ -447,11 +447,11 @@ def test_receipts_outlast_their_key_and_end_by_their_time(monkeypatch):
     async def add(own, mine):
         stored, _ = own.open_records()
         stored.add_receipt(b"call", b"answer")
-        assert await stored.read_receipt(b"call") == b"answer"
+        assert await stored.read_receipts(frozenset([b"call"])) == {b"call": b"answer"}
         await own.delete()
 
     async def read(own, mine):
-        return await own.open_records()[0].read_receipt(b"call")
+        return (await own.open_records()[0].read_receipts(frozenset([b"call"]))).get(b"call")
 
     async def scenario(cluster, chats, node):
         await chats.run(node, "k", add)

@@ -4,7 +4,6 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service
-from swimring.net import Host
 from swimring.recipes import KeyValue, Locks, Schedule, WorkflowRun, Workflows
 from tests.support.suite.tiers import marked
 
@@ -31,7 +30,7 @@ async def two_nodes(cluster, key, *services):
 
 
 @forms(["unnamed"], ["named, under a lock"], rare=["unnamed, and never moved"])
-async def test_a_resumed_job_is_warned_of_its_unnamed_calls(cluster, caplog, form, is_warned):
+async def test_a_resumed_job_is_refused_its_unnamed_calls(cluster, caplog, form, is_warned):
     jobs, coins, locks = Schedule("jobs", replicas=1), KeyValue("coins", int, replicas=1), Locks("locks", replicas=1)
     letters = Workflows("letters")
     midway, done = trio.Event(), trio.Event()
@@ -57,9 +56,11 @@ async def test_a_resumed_job_is_warned_of_its_unnamed_calls(cluster, caplog, for
     await midway.wait()
     if "never moved" not in form:
         await owner.drain()
-    await done.wait()
-    assert await coins.get(node, 1) == 1 + is_warned
-    assert ["coins:add" in line for line in logged(caplog, "job.unnamed_call")] == [True] * is_warned
+    with trio.move_on_after(600):
+        await done.wait()
+    assert done.is_set() != is_warned
+    assert await coins.get(node, 1) == 1
+    assert ["coins:add" in line for line in logged(caplog, "once.diverged")] == [True] * is_warned
 
 
 @forms(["first"], ["last"], rare=["first, in a transaction", "first, for at once", "first, and raises"])
@@ -93,34 +94,22 @@ async def test_a_cancelled_reminder_is_warned_if_its_round_is_lost(cluster, capl
     assert len(charges) == (not is_warned)
 
 
-def spending_store(form):
+@pytest.mark.parametrize("form", ["transaction", "checkpoint", "end of turn", "put", "transaction that only reads"])
+async def test_an_edit_of_an_entry_in_place_raises_its_version(cluster, form):
     store = KeyValue("kv", dict[str, set[int]], replicas=1)
 
     @store.on("spend", once="transaction" in form)
     async def spend(request: Request, coin: int) -> None:
         entry = store.of(request)
-        if "only reads" not in form:
-            entry.value["coins"].remove(coin)
-        await (entry.put(entry.value) if "put" in form else entry.keep())
+        entry.value["coins"].discard(None if "only reads" in form else coin)
+        if form in {"put", "checkpoint"}:
+            await (entry.put(entry.value) if form == "put" else entry.keep())
 
-    async def spend_twice(node):
-        await store.put(node, "ada", {"coins": {16, 8, 0}})
-        for coin in 16, 8:
-            await node.call(spend, "ada", coin)
-
-    return store, spend_twice
-
-
-@forms(["transaction", "checkpoint"], ["transaction with put"], rare=["put", "transaction that only reads"])
-async def test_an_edit_of_an_entry_in_place_is_warned_of_once(cluster, caplog, form, is_warned):
-    store, spend_twice = spending_store(form)
-    await spend_twice((await cluster.start(1, store))[0].node)
-    assert len(logged(caplog, "entry.not_put")) == is_warned
-
-
-async def test_production_compares_no_entries(cluster, caplog, monkeypatch):
-    monkeypatch.setattr(Host, "_finds_mistakes", False)
-    store, spend_twice = spending_store("transaction")
     node = (await cluster.start(1, store))[0].node
-    await spend_twice(node)
-    assert logged(caplog, "entry.not_put") == []
+    versions = [await store.put(node, "ada", {"coins": {16, 8, 0}})]
+    for coin in 16, 8:
+        await node.call(spend, "ada", coin)
+        versions.append((await store.entry(node, "ada")).version)
+    versions.append(await store.put(node, "ada", {}))
+    assert versions == sorted(versions)
+    assert len(set(versions)) == (2 if "only reads" in form else 4)

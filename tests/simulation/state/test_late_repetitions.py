@@ -291,12 +291,12 @@ async def test_a_key_in_memory_refuses_a_late_repetition_with_an_age(cluster):
         await one.node.repeated_as("order", age=62).call(shop.debit, "ada", 100)
 
 
-async def test_a_name_without_an_age_leaves_no_receipt(cluster):
+async def test_a_name_without_an_age_leaves_a_receipt(cluster):
     shop = Shop()
     (one,) = await cluster.start(1, shop.wallets)
     await one.node.repeated_as("order").call(shop.debit, "ada", 100)
     await shop.forget(one.node)
-    assert stored_records(cluster) == 0
+    assert stored_records(cluster) == 1
 
 
 @pytest.mark.parametrize("one_at_a_time", [True, False])
@@ -373,7 +373,7 @@ async def test_a_key_that_was_imported_without_its_answers_runs_no_late_repetiti
     (one,) = await cluster.start(1, shop.wallets)
     await one.node.repeated_as("order", age=0).call(shop.debit, "ada", 100)
     fields = {"ns": "swimring", "service": "wallets"}
-    state, reminders = await one.node.request({**fields, "cmd": "read_state", "of": b"ada"})
+    state, reminders, *_ = await one.node.request({**fields, "cmd": "read_key", "of": b"ada"})
     fields |= {"state": state, "reminders": reminders, "replace": False}
     await one.node.request({**fields, "cmd": "write_state", "of": b"copy"})
     with pytest.raises(Overloaded, match="not known any more"):

@@ -75,7 +75,7 @@ async def test_the_moment_survives_an_export_from_a_slow_clock_and_a_move_after_
     node = nodes[0].node
     await node.call(alarms.set, "key", "close", moment := in_seconds(100.000_4))
     with cluster.clock_skew(-0.3, nodes):
-        state, reminders = await node.call(builtin_api.read_state, None, "alarms", b"key")
+        state, reminders, *_ = await node.call(builtin_api.read_key, None, "alarms", b"key")
     document = to_document(StateLine(key=b"key", state=state, reminders=reminders))
     assert document["reminders"][0].keys() == {"name", "due", "token"}  # release 0.14 refuses further members
     line = read_line(json.dumps(document))

@@ -18,8 +18,9 @@ async def call(node, cmd, key, **fields):
 
 
 async def read(node, key):
-    message = {"ns": "swimring", "cmd": "read_state", "service": "orders", "of": key.encode()}
-    return await node.node.peer(node.name).request(message)
+    message = {"ns": "swimring", "cmd": "read_key", "service": "orders", "of": key.encode()}
+    found = await node.node.peer(node.name).request(message)
+    return found and found[:2]
 
 
 async def write(node, key, state, reminders=(), *, replace=False):

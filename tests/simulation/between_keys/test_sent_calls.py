@@ -1,0 +1,371 @@
+"""The calls of ``own.send``: stored with their turn, made afterwards, once, and in order for each destination."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+import trio
+
+from swimring import CallError, ConfigError, InvalidRequest, LocalProtocolError, Reminder, Request, Service
+from swimring.admin.inspection.documents import read_key_document
+from swimring.mux import Limits
+from swimring.ownership.sent_calls.outbox import Outbox
+from swimring.recipes import KeyValue
+from swimring.service import builtin_api
+from tests.support.state.between_keys import logged, start
+from tests.support.state.sent_transfers import check_law
+
+PLACES = pytest.mark.parametrize("place", [{"durable": True}, {"replicas": 1}], ids=["durable", "memory"])
+
+
+class Post:
+    """Senders that run any function as their handler, and durable receivers that can fail or hang."""
+
+    def __init__(self, **options):
+        self.app, self.walls = app, walls = Service("senders"), Service("walls")
+        self.senders = senders = app.own_keys(int, sends=True, **options or {"durable": True})
+        entries = walls.own_keys(list[int], durable=True)
+        self.failing, self.hanging, self.begun, self.reminded = set(), set(), [], []
+
+        @walls.on("add", once=True)
+        async def add(request: Request, value: int) -> None:
+            self.begun.append(request.key)
+            if request.key in self.hanging:
+                await trio.sleep_forever()
+            if request.key in self.failing:
+                raise ValueError("the wall is full")
+            entries.of(request).state.append(value)
+
+        @walls.on("show", idempotent=True)
+        async def show(request: Request) -> list[int]:
+            return entries.of(request).state
+
+        async def act(request: Request) -> None:
+            await self._action(senders.of(request))
+
+        @app.on("read", idempotent=True, shared=True)
+        async def read(request: Request) -> int:
+            return senders.of(request).state
+
+        @senders.on_reminder("ring")
+        async def ring(request: Request, reminder: Reminder) -> None:
+            self.reminded.append(reminder.late)
+
+        self.add, self._show, self.read = add, show, read
+        self._handlers = {"once": app.on("once", once=True)(act), "plain": app.on("plain")(act)}
+
+    async def begin(self, cluster, count=1, **settings):
+        self.node = await start(cluster, 1, self.walls, **settings)
+        await start(cluster, count, self.app, **settings)
+        return self
+
+    async def run(self, action, kind="once"):
+        self._action = action
+        await self.node.call(self._handlers[kind], "ada")
+
+    async def send(self, *calls, kind="once"):
+        async def action(own):
+            own.state += 1
+            for key, value in calls:
+                await own.send(self.add, key, value)
+
+        await self.run(action, kind)
+
+    async def wall(self, key, *, after=1):
+        await trio.sleep(after)
+        return await self.node.call(self._show, key)
+
+
+@pytest.mark.costly
+async def test_the_sum_stays_and_the_order_of_each_pair_holds(cluster, seed):
+    await check_law(cluster, rate=4, pause=2)
+
+
+@PLACES
+@pytest.mark.parametrize("kind", ["once", "plain"])
+async def test_a_call_is_made_only_after_the_commit_of_its_turn(cluster, place, kind):
+    post = await Post(**place).begin(cluster, 2)
+    post.failing.add("eve")
+    await post.send(("eve", 0))  # its retries commit during the next turn
+
+    async def action(own):
+        await own.send(post.add, "bob", 1)
+        await trio.sleep(10)
+        assert "bob" not in post.begun
+        own.state = 7
+
+    await post.run(action, kind)
+    assert (await post.wall("bob"), await post.node.call(post.read, "ada")) == ([1], 7)
+
+
+async def test_a_transaction_that_raises_sends_nothing(cluster):
+    post = await Post().begin(cluster)
+
+    async def action(own):
+        await own.send(post.add, "bob", 1)
+        raise ValueError
+
+    with pytest.raises(ValueError):
+        await post.run(action)
+    assert await post.wall("bob", after=60) == []
+
+
+@PLACES
+@pytest.mark.parametrize("trouble", ["failing", "hanging"])
+async def test_a_receiver_in_trouble_delays_only_its_own_line(cluster, caplog, place, trouble):
+    post = await Post(**place, idle=5).begin(cluster, 2, limits=Limits(call_lifetime=100))
+    getattr(post, trouble).add("eve")
+    await post.send(("eve", 1), ("eve", 2), ("bob", 1))
+    await trio.sleep(20)
+    await post.send(("eve", 3), ("bob", 2))
+    await post.run(lambda own: own.remind("ring", after=0))
+    assert await post.wall("bob") == [1, 2]
+    assert [late < 1 for late in post.reminded] == [True]
+    await trio.sleep(100)
+    assert post.begun.count("eve") == (2 if trouble == "hanging" else 7)
+    assert "walls:add of key 'eve', sent by key 'ada' of senders" in logged(caplog, "send.failing")[0]
+    getattr(post, trouble).clear()
+    cluster.owner_of("ada", service=post.app).crash()
+    assert await post.wall("eve", after=400) == [1, 2, 3]
+
+
+@PLACES
+@pytest.mark.parametrize("kind", ["once", "plain"])
+@pytest.mark.parametrize("drops", [False, True])
+async def test_calls_outlast_a_deletion_unless_it_drops_them(cluster, place, kind, drops):
+    post = await Post(**place).begin(cluster, 2)
+    post.failing.add("bob")
+    await post.send(("bob", 1))
+
+    async def action(own):
+        await own.send(post.add, "bob", 2)
+        await own.delete(drop_messages=drops)
+        await own.send(post.add, "bob", 3)
+
+    await post.run(action, kind)
+    cluster.owner_of("ada", service=post.app).crash()
+    post.failing.clear()
+    assert await post.wall("bob", after=90) == ([3] if drops else [1, 2, 3])
+    assert [key async for key in post.node.keys(post.senders)] == []
+
+
+@pytest.mark.slow
+@PLACES
+@pytest.mark.parametrize("trouble", ["failing", "hanging", "recovering"])
+async def test_waiting_calls_neither_delay_nor_hasten_an_expiry(cluster, place, trouble):
+    post = await Post(**place, forget_after=1600, idle=20).begin(cluster, 2)
+    (post.hanging if trouble == "hanging" else post.failing).add("bob")
+    await post.send(("bob", 1))
+    for _ in range(2):
+        await trio.sleep(1590)
+        assert await post.node.call(post.read, "ada") == 1, "a read is a use"
+    await trio.sleep(700)
+    cluster.owner_of("ada", service=post.app).crash()
+    if trouble == "recovering":
+        post.failing.clear()
+    await trio.sleep(1120)
+    assert [key async for key in post.node.keys(post.senders)] == []
+    assert await post.node.call(post.read, "ada") == 0
+    post.failing.clear()
+    post.hanging.clear()
+    assert await post.wall("bob", after=4000) == [1]
+
+
+async def test_a_full_key_names_the_destination_that_holds_most(cluster):
+    post = await Post().begin(cluster)
+    post.failing |= {"bob", "eve"}
+    await post.send(*[("bob", 0)] * 10, *[("eve", 0)] * 990)
+    with pytest.raises(CallError, match="990 are sent calls that wait for walls:add of key 'eve'"):
+        await post.send(("carl", 1))
+
+
+async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(cluster, monkeypatch):
+    rounds, write_round = [], Outbox._write_round
+    monkeypatch.setattr(Outbox, "_write_round", lambda self: rounds.append(0) or write_round(self))
+    post = await Post().begin(cluster, 2)
+    await post.send(*[("bob", value) for value in range(300)])
+    while len(post.begun) < 50:  # noqa: ASYNC110 - the time is simulated
+        await trio.sleep(0.001)
+    cluster.owner_of("ada", service=post.app).crash()
+    assert await post.wall("bob", after=60) == list(range(300))
+    assert len(rounds) < 100
+
+
+async def test_an_operator_sees_the_oldest_call_with_its_error_and_drops_it(cluster):
+    post = await Post().begin(cluster)
+    post.failing.add("bob")
+    await post.send(("bob", 1), ("bob", 2))
+    await trio.sleep(100)
+    owner = post.node.peer(cluster.owner_of("ada", service=post.app).name)
+    [group] = (await owner.call(builtin_api.count_due, None, "senders", after=b"")).groups
+    assert (group.kind, group.name, group.due, round(group.oldest), group.key) == (
+        "sent call",
+        "walls:add",
+        2,
+        100,
+        b"ada",
+    )
+    oldest, _ = (await read_key_document(owner.request, "senders", b"ada"))["reminders"]
+    assert oldest["error"] == "ValueError: the wall is full"
+    post.failing.clear()
+    await owner.call(builtin_api.restart_key, None, "senders", b"ada", drop=(oldest["name"], oldest["id"]))
+    assert await post.wall("bob") == [2]
+
+
+@dataclass(frozen=True)
+class Parcel:
+    price: Decimal
+    sent: datetime
+    seats: frozenset[tuple[str, int]]
+    notes: dict[int, bytes]
+
+
+async def test_arguments_arrive_as_they_were_when_they_were_sent(cluster):
+    post, arrived = Post(), []
+
+    @post.walls.on("take", idempotent=True)
+    async def take(request: Request, parcel: Parcel, *, times: int = 1) -> None:
+        arrived.append((request.key, parcel, times))
+
+    def parcel():
+        return Parcel(Decimal("1.10"), datetime(2027, 1, 1, tzinfo=UTC), frozenset({("a", 1), ("b", 2)}), {1: b"x"})
+
+    async def action(own):
+        await own.send(take, 7, sent := parcel(), times=2)
+        sent.notes.clear()
+
+    await post.begin(cluster)
+    await post.run(action)
+    await trio.sleep(1)
+    assert arrived == [("7", parcel(), 2)]
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_a_reminder_that_is_retried_sends_once_or_is_refused(cluster, caplog, once):
+    post = Post()
+
+    @post.senders.on_reminder("pay", once=once)
+    async def pay(request: Request, reminder: Reminder) -> None:
+        await post.senders.of(request).send(post.add, "bob", 1)
+        if reminder.attempt < 3:
+            raise ConnectionError
+
+    await post.begin(cluster)
+    await post.run(lambda own: own.remind("pay", after=0))
+    assert await post.wall("bob", after=20) == ([1] if once else [])
+    assert ("give on_reminder once=True" in caplog.text) != once
+
+
+async def test_code_without_the_turn_cannot_send(cluster):
+    post = await Post(durable=True, one_at_a_time=False).begin(cluster)
+
+    async def action(own):
+        with pytest.raises(LocalProtocolError, match="turn"):
+            await own.send(post.add, "bob", 1)
+        async with own.turn():
+            await own.send(post.add, "bob", 2)
+
+    await post.run(action, "plain")
+    assert await post.wall("bob") == [2]
+
+
+@pytest.mark.parametrize("options", [{"replicas": 1, "sync": False}, {"evict": True, "forget_after": 1}])
+def test_keys_that_may_lose_a_change_cannot_send(options):
+    with pytest.raises(ConfigError, match="sync=False and evict=True"):
+        Post(**options)
+
+
+async def test_a_call_that_could_never_succeed_or_might_count_twice_is_refused():
+    post = Post()
+    own = post.senders.opened(0)
+    with pytest.raises(InvalidRequest, match="value"):
+        await own.send(post.add, "bob", "one")
+    with pytest.raises(ConfigError, match="once=True or idempotent=True"):
+        await own.send(post._handlers["plain"], "bob")
+    with pytest.raises(ConfigError, match="sends=True"):
+        await Service("other").own_keys(int, replicas=0).opened(0).send(post.add, "bob", 1)
+
+
+async def test_a_call_that_a_receiver_in_memory_has_forgotten_leaves_its_line(cluster, caplog):
+    post, walls = Post(), Service("memory")
+    entries = walls.own_keys(list[int], replicas=0)
+
+    @walls.on("add", once=True)
+    async def add(request: Request, value: int) -> list[int]:
+        await trio.sleep(1)
+        entries.of(request).state.append(value)
+        return entries.of(request).state
+
+    await post.begin(cluster)
+    [receiver] = await cluster.start(1, walls)
+    await cluster.settled()
+    await post.run(lambda own: own.send(add, "bob", 1))
+    await trio.sleep(0.5)
+    with cluster.partition(receiver, [one for one in cluster.running if one is not receiver]):
+        await post.run(lambda own: own.send(add, "bob", 2))
+        for _ in range(4):
+            await trio.sleep(40)
+            await receiver.node.call(add, "bob", 0)
+    await trio.sleep(600)
+    assert [value for value in await receiver.node.call(add, "bob", 0) if value] in ([2], [1, 2])
+    assert "--drop swimring.send --id" in logged(caplog, "once.uncertain")[0]
+
+
+# ------------------------------------------------------------------------------------------- the messages of reminders
+
+
+def indexed_pages():
+    store, indexed = KeyValue("pages", str, durable=True), []
+
+    @store.on("write", once=True)
+    async def write(request: Request, texts: list[str]) -> None:
+        await store.of(request).put("text")
+        for text in texts:
+            await store.slots.of(request).remind("index", after=0, data=text)
+
+    @store.slots.on_reminder("index", shared=True)
+    async def index(request: Request, reminder: Reminder[str]) -> None:
+        await trio.sleep(1)
+        if reminder.data == "close":
+            await store.delete(request.node, request.key)
+        elif reminder.data == "slow" and reminder.attempt < 3:
+            raise ConnectionError
+        indexed.append(reminder.data)
+
+    return store, write, indexed
+
+
+async def test_messages_keep_their_order_after_a_failure_and_one_may_delete_its_key(cluster):
+    store, write, indexed = indexed_pages()
+    node = await start(cluster, 1, store)
+    await node.call(write, "home", ["slow", "quick", "close", "close"])
+    await trio.sleep(30)
+    assert (indexed, await store.get(node, "home")) == (["slow", "quick", "close"], None)
+
+
+async def test_a_deletion_drops_messages_only_if_it_says_so(cluster):
+    store, write, indexed = indexed_pages()
+    node = await start(cluster, 1, store)
+    await node.call(write, "home", ["slow", "quick"])
+    with pytest.raises(CallError, match="drop_messages=True"):
+        await store.delete(node, "home")
+    assert await store.get(node, "home") == "text"
+    assert await store.delete(node, "home", drop_messages=True)
+    await trio.sleep(30)
+    assert indexed == []
+
+
+async def test_a_reminder_without_an_id_does_not_replace_other_data(cluster):
+    post = await Post().begin(cluster)
+
+    async def action(own):
+        await own.remind("ring", after=5, data=1)
+        await own.remind("ring", after=6, data=1)
+        with suppress(ConfigError):
+            await own.remind("ring", after=60, data=2)
+
+    await post.run(action)
+    await trio.sleep(7)
+    assert len(post.reminded) == 1
