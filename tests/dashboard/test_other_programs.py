@@ -29,10 +29,6 @@ enabled = false
 [[operations]] # schemathesis rewrites the prefixItems of a tuple into a schema that it then refuses
 include-path-regex = "(ticks|range|range_by_score)$"
 checks.response_schema_conformance.enabled = false
-
-[[operations]] # a sum may overflow to "Infinity", a text that routes document and the schema of a float lacks
-include-path = "/api/scores/increment"
-checks.response_schema_conformance.enabled = false
 """
 
 

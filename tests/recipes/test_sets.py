@@ -185,6 +185,17 @@ async def test_a_score_that_is_no_number_and_a_negative_count_are_errors(network
         assert await scores.range(node, "game") == [("ada", math.inf)]
 
 
+@simulated
+async def test_a_score_becomes_infinite_on_request_and_never_by_overflow(network: SimulatedNetwork) -> None:
+    async with node_at(network, "a", scores) as node:
+        await scores.increment(node, "game", "ada", 1e308)
+        with pytest.raises(ValueError, match="too large"):
+            await scores.increment(node, "game", "ada", 1e308)
+        assert await scores.score(node, "game", "ada") == 1e308
+        assert await scores.increment(node, "game", "ada", math.inf) == math.inf
+        assert await scores.increment(node, "game", "ada", -1) == math.inf
+
+
 @in_virtual_time
 async def test_members_order_and_scores_survive_a_crash_and_a_move() -> None:
     async with open_sim_cluster(seed=1) as cluster:
