@@ -4,7 +4,8 @@ The invariant: a proxy in front and this server agree on where a request ends, o
 body of one user's request could be read as the request of the next (*request smuggling*, section 11.2).
 
 httptools parses. It limits no size, gives no offset for the end of a request, and skips the body of a request that
-offers an upgrade. So it gets one whole head at a time, and a chunked body in a parser of its own.
+offers an upgrade. So it gets one whole head at a time, and a chunked body in a parser of its own. It also knows only a
+fixed list of methods, so it gets each request as a GET: no method changes where a request ends (section 6).
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ _DECISIVE: Final = frozenset({b"host", b"content-length", b"connection", b"trans
 """The headers that decide how a request is served."""
 _VERSIONS: Final = {b"HTTP/1.1": "1.1", b"HTTP/1.0": "1.0"}
 _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
+_OF_METHODS: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-!#$%&'*+.^_`|~"
+"""The characters of a token, without small letters: ASGI has methods in capitals, and to a proxy ``get`` is no GET."""
 
 _is_header_name: Final = re.compile(rb"[-!#$%&'*+.^_`|~0-9a-zA-Z]+").fullmatch
 _find_line_break: Final = re.compile(rb"[\0\n\v\f\r]").search
@@ -78,7 +81,7 @@ class RequestHead:
 def check_beginning(data: bytes) -> None:
     """Raise `Refusal` if no head begins with ``data``, as with the hello of TLS. Its end would never come."""
     try:
-        httptools.HttpRequestParser(None).feed_data(data)
+        httptools.HttpRequestParser(None).feed_data(b"GET" + data.lstrip(_OF_METHODS))
     except (httptools.HttpParserError, httptools.HttpParserUpgrade):
         raise Refusal(400) from None
 
@@ -90,23 +93,23 @@ def read_head(data: bytes) -> RequestHead:
         Refusal: it is malformed, or of another version.
     """
     head = RequestHead()
-    parser = httptools.HttpRequestParser(head)
+    rest = data.lstrip(_OF_METHODS)
+    head.method = data[: len(data) - len(rest)]
+    if head.method == b"CONNECT":
+        raise Refusal(501)
     try:
-        parser.feed_data(data)
+        httptools.HttpRequestParser(head).feed_data(b"GET" + rest)
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError:
         raise Refusal(400) from None
-    head.method = parser.get_method()
     # httptools also takes several spaces in the first line, RTSP, and some folded lines.
     protocol = data[len(head.method) + len(head.target) + 2 : data.index(b"\r\n")]
     if (version := _VERSIONS.get(protocol)) is None:
         raise Refusal(505 if protocol.startswith(b"HTTP/") else 400)
     head.version = version
-    if data.count(b"\n") != len(head.headers) + 2 or not head.target.isascii():
+    if data.count(b"\n") != len(head.headers) + 2 or not (head.method and head.target.isascii()):
         raise Refusal(400)
-    if head.method == b"CONNECT":
-        raise Refusal(501)
     _read_decisive_headers(head)
     return head
 
