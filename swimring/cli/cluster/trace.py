@@ -88,13 +88,13 @@ async def _print_calls(
 
 
 def _duration(call: dict[str, Any]) -> float:
-    """Return the seconds since the call arrived. A node up to 0.10 sends only those since its handler began."""
-    return float(sum(call.get("phases", {}).values()) or call["seconds"])
+    """Return the seconds since the call arrived. For a call without phases, those since its handler began."""
+    return float(sum(call["phases"].values()) or call["seconds"])
 
 
 def _line(call: dict[str, Any]) -> str:
     text = f"{call['outcome']:<12} {call['service']}:{call['cmd']} from {call['peer']}"
-    phases = [f"{name} {seconds * 1000:.2f}" for name, seconds in call.get("phases", {}).items() if seconds]
+    phases = [f"{name} {seconds * 1000:.2f}" for name, seconds in call["phases"].items() if seconds]
     if phases:
         text += f"  ({_duration(call) * 1000:.2f} ms in all: {', '.join(phases)})"
     return f"{call['seconds'] * 1000:8.2f} ms  {escape_line(text)}"
