@@ -41,21 +41,27 @@ def prepare(outermost: object) -> None:
 
 
 def programs_in(
-    program: Any, list_routes: Callable[[Any], Iterable[Any]] = iter, of_mounts: tuple[str, ...] = ()
+    program: Any,
+    list_routes: Callable[[Any], Iterable[Any]] = iter,
+    of_mounts: tuple[str, ...] = (),
+    around: tuple[int, ...] = (),
 ) -> Iterator[tuple[Starlette | Router, tuple[str, ...]]]:
     """Yield ``program`` and those that are mounted into it, each with the parameters in the paths of its mounts.
 
     With FastAPI's ``iter_route_contexts`` as ``list_routes``, this finds the mounts of included routers too.
+    ``around`` has the ids of the programs that ``program`` is mounted into.
     """
     while not isinstance(program, Starlette | Router):
         if not hasattr(program, "app"):  # by which middleware has what it wraps
             return
         program = program.app
     yield program, of_mounts
+    if id(program) in around:  # it is mounted into itself, to answer under a prefix too
+        return
     for route in list_routes(program.routes):
         if isinstance(getattr(route, "original_route", route), Mount | Host):
             names = route.param_convertors.keys() - {"path"}
-            yield from programs_in(route.app, list_routes, (*of_mounts, *names))
+            yield from programs_in(route.app, list_routes, (*of_mounts, *names), (*around, id(program)))
 
 
 async def _answer_uncaught(_request: Request, error: Exception) -> Response:

@@ -125,6 +125,13 @@ async def test_an_installed_program_shows_the_texts_of_its_distribution_only(clu
     assert (own.json["detail"], "secret" in other.json["detail"]) == ("sold out", False)
 
 
+async def test_a_program_may_be_mounted_into_itself(cluster):
+    web = routes_of(app)
+    web.mount("/v1", web)
+    async with serving(cluster, web) as site:
+        assert (await site.post("/v1/shop/buy?key=a", {"how": "own"})).json["detail"] == "sold out"
+
+
 # ----------------------------------------------------------------------------------------------------- dependencies
 
 
