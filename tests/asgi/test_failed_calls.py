@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 
 CARD = "4111-1111"
 app, flows = Service("shop"), Workflows("flows")
+declaring = Workflows("declaring", errors=[ValueError])
 app.own_keys(int, durable=True)
 
 
@@ -67,6 +68,28 @@ async def order(run: WorkflowRun) -> None:
     check("python")
 
 
+async def check_card(step, how: str) -> None:
+    check(how)
+
+
+@declaring.workflow("order")
+async def declared_order(run: WorkflowRun, how: str, where: str) -> None:
+    try:
+        if where == "step":
+            await run.step(check_card, how)
+        elif where == "call":
+            await run.call(pay_card, "k", how)
+        else:
+            check(how)
+    finally:
+        await run.sleep(3600)  # the error is then read from the journal
+
+
+@app.on("pay_card", once=True)
+async def pay_card(request: Request, how: str) -> None:
+    check(how)
+
+
 @asynccontextmanager
 async def serving(cluster, web, *services):
     (one,) = await cluster.start(1, *services or (app, flows))
@@ -102,6 +125,21 @@ async def test_no_visitor_reads_the_problem_of_a_run(cluster):
         result, status = [await site.post(f"/flows/{name}?key=o") for name in ("order.result", "status")]
     assert (result.json["title"], status.json["error"]) == ("RunFailed", "RunFailed")
     assert CARD.encode() not in result.body + status.body
+
+
+@pytest.mark.parametrize("how", ["own", "python"])
+async def test_the_result_of_a_run_shows_a_visitor_only_the_texts_of_the_program(cluster, how):
+    places = "workflow", "step", "call"
+    async with serving(cluster, routes_of(declaring), app, declaring) as site:
+        for where in places:
+            await site.post(f"/declaring/order?key={where}", {"how": how, "where": where})
+        await trio.sleep(4000)
+        for where in places:
+            answer = await site.post(f"/declaring/order.result?key={where}")
+            assert (answer.status, answer.json["title"]) == (400, "ValueError"), where
+            assert ("sold out" if how == "own" else "the log has the reason") in answer.json["detail"], where
+            with pytest.raises(ValueError, match="sold out" if how == "own" else CARD):
+                await declared_order.result(cluster.nodes[0].node, where)
 
 
 async def test_an_installed_program_shows_the_texts_of_its_distribution_only(cluster, tmp_path, monkeypatch):

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from swimring.recipes import Cache, KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics
+from swimring.recipes import Cache, KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics, Workflows
 from swimring.recipes.key_value import Slot
+from swimring.recipes.workflows.pending import Outcome, TryResult
 
 pytestmark = pytest.mark.quick
 
@@ -67,3 +68,9 @@ def test_recipes_understand_the_nodes_that_run(name: str) -> None:
 def test_a_stored_value_opens() -> None:
     stored = bytes.fromhex("a26776657273696f6e076576616c75656178")
     assert KeyValue("store", str, replicas=1).slots.load(stored)[0] == Slot(7, "x")
+
+
+def test_a_step_is_handed_in_with_only_the_fields_that_the_previous_release_takes() -> None:
+    result = TryResult("raised", Outcome(b"\x80", "ValueError").as_worded())
+    message = Workflows("flows")._keys.hand_in.message(("step", result))
+    assert message["result"]["outcome"] == {"value": b"\x80", "error": "ValueError"}

@@ -8,12 +8,15 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
 from swimring import HandlerFailed, SwimringError
+from swimring.service.recipe_interface import with_foreign_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from types import FrameType
 
     from swimring import Endpoint, Service
+
+    from .pending import Outcome
 
 _MAX_TEXT: Final = 400
 
@@ -40,14 +43,15 @@ class Stuck(Exception):
     """The run cannot go on without an operator. The workflow never sees this error, so it compensates nothing."""
 
 
-def rebuild_error(declaring: Service | Endpoint[..., object], name: str, arguments: bytes) -> Exception | None:
-    """Return the error that was stored as ``name`` and ``arguments``; None if this program cannot create it."""
+def rebuild_error(declaring: Service | Endpoint[..., object], outcome: Outcome) -> Exception | None:
+    """Return the error that was stored as ``outcome``; None if this program cannot create it."""
+    name = outcome.error
     # Use the code that rebuilds the declared error of a remote handler. It returns ``failed`` itself if it cannot.
-    failed = HandlerFailed(type_name=name, message="", declared=(name, arguments))
+    failed = HandlerFailed(type_name=name, message="", declared=(name, outcome.value))
     error = declaring.errors.rebuild(failed)
     if error is not failed:
         error.__cause__ = None
-        return error
+        return error if outcome.is_worded else with_foreign_text(error)
     if name == RunCancelled.__name__:  # an operator may cancel a call of a service that knows nothing of workflows
         return RunCancelled()
     return None

@@ -65,7 +65,7 @@ class Operation:
             Stuck: the outcome does not fit the types of this program.
         """
         if outcome.error:
-            error = rebuild_error(self._errors, outcome.error, outcome.value)
+            error = rebuild_error(self._errors, outcome)
             if error is None:
                 raise Stuck(f"{self.title} has raised {outcome.error}, which this program cannot create")
             return None, error

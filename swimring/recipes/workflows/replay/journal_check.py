@@ -54,7 +54,7 @@ def check_values(
     if outcome is not None and not outcome.error:
         signature.result.dump(signature.result.load(outcome.value))
     elif outcome is not None:
-        error = rebuild_error(service, outcome.error, outcome.value)
+        error = rebuild_error(service, outcome)
         if error is None or encode_error(service, error) is None:
             raise SwimringError(f"the run has ended with {outcome.error}, which this program cannot create or send")
     for signal in state.signals:
