@@ -115,16 +115,14 @@ def notes_about_one_post(*, reminder_is_shared=False, receiver_is_shared=False, 
     return "\n".join(search.notes())
 
 
-@pytest.mark.parametrize("to", ["b", ["b", "c"]])
-def test_an_outbox_that_can_jam_is_reported_although_no_trial_closes_a_cycle(to):
-    notes = notes_about_one_post(to=to)
+@pytest.mark.parametrize("options", [{"to": "b"}, {"to": ["b", "c"]}, {"one_at_a_time": False}])
+def test_an_outbox_that_can_jam_is_reported_although_no_trial_closes_a_cycle(options):
+    notes = notes_about_one_post(**options)
     assert notes.count("turn.deadlock: the reminder 'send' holds its turn while it calls posts receive") == 1
     assert "shared=True" in notes
-    assert "warns" not in notes_about_one_post(to=to, accepted=re.findall(r'swimring_accept\("(.*)"', notes))
+    assert "warns" not in notes_about_one_post(**options, accepted=re.findall(r'swimring_accept\("(.*)"', notes))
 
 
-@pytest.mark.parametrize(
-    "options", [{"reminder_is_shared": True}, {"receiver_is_shared": True}, {"to": "inbox"}, {"one_at_a_time": False}]
-)
+@pytest.mark.parametrize("options", [{"reminder_is_shared": True}, {"receiver_is_shared": True}, {"to": "inbox"}])
 def test_an_outbox_that_cannot_jam_is_not_reported(options):
     assert "warns" not in notes_about_one_post(**options)

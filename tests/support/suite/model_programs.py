@@ -33,5 +33,5 @@ def pytest_runtest_call(item):
         result = yield
     finally:
         logging.getLogger("swimring").removeHandler(warnings)
-    assert bool(warnings.found) == (item.get_closest_marker("warned_of") is not None), warnings.found
+    assert not warnings.found
     return result
