@@ -1,12 +1,13 @@
 """A node that cannot reach the holders of a state does not begin that key from nothing, and the others go on."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
 
-from swimring import CallError, StateUnavailable
+from swimring import CallError, StateUnavailable, open_node
 from swimring.recipes import KeyValue, Locks
+from swimring.testing import open_simulated_network, run_simulation
 
 KEYS = [f"k{number}" for number in range(20)]
 likes = KeyValue("likes", int, replicas=1)
@@ -131,3 +132,40 @@ async def test_with_expect_1_a_node_starts_beside_silent_seeds(cluster):
     last.crash()
     with trio.fail_after(60):
         assert await likes.add(await last.restart(), "k") == 1
+
+
+def count_started_workers(ports, seed, *, join, is_cut_off=False, **settings):
+    """Start workers on one machine together, and return how many serve after two minutes."""
+    started = []
+
+    async def run_worker(network, port):
+        seeds = [f"a:{other}" for other in ports if other != port] + join
+        own = {"name": f"a{port}", "listen": f"0.0.0.0:{port}", "advertise": f"a:{port}", "join": seeds}
+        alike = {"network": network.at("a"), "host": network.host("a"), "profile": "lan", "insecure": True}
+        async with open_node(likes, **own, **alike, **settings):
+            started.append(port)
+            await trio.sleep_forever()
+
+    async def scenario():
+        async with open_simulated_network() as network, trio.open_nursery() as nursery:
+            network.at("far")
+            network.set_name("both-kinds", "2001:db8::1", "a")
+            with network.partition("a", "far") if is_cut_off else nullcontext():
+                for port in ports:
+                    nursery.start_soon(run_worker, network, port)
+                await trio.sleep(120)
+                nursery.cancel_scope.cancel()
+
+    run_simulation(scenario, seed=seed)
+    return len(started)
+
+
+def test_the_workers_of_one_machine_wait_for_a_silent_seed_together(seed):
+    assert count_started_workers([7001, 7002], seed, join=["far:7001"], is_cut_off=True) == 0
+    assert count_started_workers([7001, 7002], seed, join=["far:7001"], is_cut_off=True, expect=1) == 2
+
+
+@pytest.mark.parametrize("ports", [[7001], [7001, 7002]], ids=["one", "two"])
+@pytest.mark.parametrize("name", ["a", "both-kinds", "pod-that-does-not-resolve"])
+def test_a_machine_starts_whose_seeds_are_itself_or_do_not_resolve(ports, name, seed):
+    assert count_started_workers(ports, seed, join=[f"{name}:7001"]) == len(ports)
