@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -266,13 +267,26 @@ def test_a_relative_storage_in_a_file_of_another_folder_is_refused(folder, run, 
     assert (bool(status), f"means {folder / 'links.sqlite'}" in err) == (is_refused, is_refused)
 
 
-@pytest.mark.parametrize("value", ["east  # the second rack", " # set this", "\"east\" # it's Bob's", "east\t#2"])
+@pytest.mark.parametrize(
+    "value",
+    # systemd makes the last one of `"east" # the second rack`
+    ["east  # the second rack", " # set this", "\"east\" # it's Bob's", "east\t#2", "east# the second rack"],
+)
 def test_a_comment_behind_a_variable_is_refused(value):
     with pytest.raises(ConfigError, match=r"SWIMRING_LISTEN: .* on a line of its own, or quote"):
         settled(environment={"SWIMRING_LISTEN": value})
 
 
-@pytest.mark.parametrize("value", ['"rack #2"', "postgresql://ada:#1@db/shop", r"host=db password='it\'s #1'"])
+def test_the_advised_quotes_pass_through_a_shell():
+    with pytest.raises(ConfigError) as refusal:
+        settled(environment={"SWIMRING_LISTEN": "a #1"})
+    [value] = shlex.split(str(refusal.value).partition("as in ")[2])
+    assert settled(environment={"SWIMRING_LISTEN": value})["listen"][0] == "a #1"
+
+
+@pytest.mark.parametrize(
+    "value", ['"rack #2"', "postgresql://ada:#1@db/shop", r"host=db password='it\'s #1'", "password=a#  host = db"]
+)
 def test_a_number_sign_in_quotes_or_within_a_word_is_no_comment(value):
     assert settled(environment={"SWIMRING_LISTEN": value})["listen"][0] == value.strip('"')
 
