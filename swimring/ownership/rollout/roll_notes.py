@@ -11,6 +11,7 @@ forget no tombstone for an hour after they have seen one, and a starting node ac
 
 from __future__ import annotations
 
+import json
 import math
 from contextlib import suppress
 from functools import partial
@@ -25,6 +26,7 @@ from swimring.identity import Fence
 from swimring.ownership.durable.announcement import Announcement, checksum_of
 from swimring.storage import Ended, Existing, Save
 from swimring.storage.builtin import NO_SERVICE, BuiltinStorage
+from swimring.storage.mongodb.url import is_mongodb
 from swimring.swim import may_hold_states
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from swimring.ownership.leases.context import Context
     from swimring.service import OwnedKeys
     from swimring.state import StateKey
-    from swimring.storage import Storage
+    from swimring.storage import Row, Storage
     from swimring.swim import Member
 
     from .rollout import Rollout
@@ -103,11 +105,15 @@ async def check_earlier_roll(
     is_recent = note.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
     if not is_recent and await _has_abandoned_row(storage, owned, durable_there):
         found = f"rows of {owned.limits.name} remain from a deploy that was taken back {note.age / 60:.0f} minutes ago"
-        remedy = (
-            "Delete them as for a retired service or, to keep them, run: "
-            "DELETE FROM swimring_states WHERE service = '' AND owner = 'roll'"
-        )
+        remedy = f"Delete them as for a retired service or, to keep them, run: {_deletion_of(note, storage)}"
         raise ConfigError("storage", storage.name, f"{found}, and would bring deleted keys back. {remedy}")
+
+
+def _deletion_of(note: Row, storage: Storage) -> str:
+    """Return the statement that deletes a note, and none of another cluster or deploy."""
+    if is_mongodb(storage.name):
+        return f"db.swimring_states.deleteMany({json.dumps({'owner': _FENCE.owner, 'sequence': note.sequence})})"
+    return f"DELETE FROM swimring_states WHERE owner = '{_FENCE.owner}' AND sequence = {note.sequence}"  # noqa: S608 - no input
 
 
 def _keeps_tombstones(member: Member, *, since: float) -> bool:
