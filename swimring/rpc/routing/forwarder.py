@@ -182,7 +182,8 @@ class Forwarding:
 async def _forward(
     pool: Pool, peer: Peer, target: Member, incoming: IncomingCall, traceparent: str | None
 ) -> ForwardedReply:
-    onward = replace(incoming.header, hops=incoming.header.hops + 1, traceparent=traceparent)
+    hops = incoming.header.hops + 1
+    onward = replace(incoming.header, hops=hops, traceparent=traceparent, input_note=incoming.input_note)
     if pool.credentials.access is not None and incoming.caller == pool.credentials.access.me:
         # With an access file, which says what each identity may call, the owner may belong to another team, and would
         # refuse a call with the flag `forward`. So that flag is cleared. But in a call without it, the owner reads

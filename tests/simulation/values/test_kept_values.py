@@ -8,10 +8,10 @@ from uuid import UUID, uuid4
 
 import pytest
 import trio
-from pydantic import AfterValidator, create_model
+from pydantic import AfterValidator, RootModel, create_model
 
 from swimring import CallNext, InvalidRequest, Request, Service, Stored
-from swimring.recipes import Cache, Step, WorkflowRun, Workflows
+from swimring.recipes import Cache, KeyValue, Step, WorkflowRun, Workflows
 
 pytestmark = pytest.mark.slow
 
@@ -139,6 +139,50 @@ async def test_a_plain_message_is_refused_if_a_dataclass_may_have_to_convert_it(
     assert await node.call(join, None, [Login("a", "tulip")]) == digest("tulip")
     assert await node.request({"ns": "users", "cmd": "join", "logins": [{"name": "Ada"}]}) == "ada"
     assert await node.request({"ns": "users", "cmd": "join_model", "login": {"password": "tulip"}}) == digest("tulip")
+
+
+class Password(RootModel[Annotated[str, AfterValidator(digest)]]):
+    pass
+
+
+class Email(RootModel[Annotated[str, AfterValidator(str.lower)]]):
+    pass
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+async def test_a_plain_message_without_a_map_is_refused_if_a_root_model_may_have_to_convert_it(cluster, has_middleware):
+    app, store, flows = Service("users"), KeyValue("hashes", Password, replicas=0), Workflows("flows")
+    if has_middleware:
+
+        @app.middleware
+        async def pass_on(request, call_next):
+            return await call_next(request)
+
+    @app.on("join", idempotent=True)
+    async def join(request: Request, email: Email, one: Password | None = None, more: list[Password] = ()) -> list[str]:
+        return [each.root for each in (email, one, *more) if each is not None]
+
+    @flows.workflow("invite")
+    async def invite(run: WorkflowRun, password: Password) -> list[str]:
+        return await run.call(join, None, Email("Ada@x"), password)
+
+    [caller] = await cluster.start(1)
+    [owner] = await cluster.start(1, app, store, flows)
+    await cluster.settled()
+    plain = {"ns": "users", "cmd": "join", "email": "Ada@x"}
+    right = ["ada@x", digest("tulip")]
+    for node in caller.node, owner.node:
+        for clear in {"one": "tulip"}, {"more": ["tulip"]}:
+            with pytest.raises(InvalidRequest, match="Password in a typed call"):
+                await node.request(plain | clear)
+        assert await node.request(plain) == ["ada@x"]
+        assert await node.call(join, None, Email("Ada@x"), Password("tulip")) == right
+        assert await node.call(join, None, Email("Ada@x"), more=[Password("tulip")]) == right
+        await store.put(node, "ada", Password("tulip"))
+        await store.put_many(node, {"bob": Password("tulip")})
+        assert await store.get_many(node, ["ada", "bob"]) == dict.fromkeys(["ada", "bob"], Password("tulip"))
+        await invite.start(node, node.name, Password("tulip"))
+        assert await invite.result(node, node.name) == right
 
 
 async def test_a_plain_message_may_have_a_nan_that_its_dataclass_rounds(cluster):

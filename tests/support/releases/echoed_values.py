@@ -3,10 +3,11 @@
 import sys
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 from uuid import UUID
 
 import trio
+from pydantic import AfterValidator, RootModel
 
 from swimring import Channel, Request, Service, open_node
 from swimring.client import connect
@@ -16,6 +17,10 @@ VALUES = [
     None, "text", {"price": Decimal("19.90"), "id": UUID(int=7), "at": datetime(2026, 5, 4, tzinfo=UTC), "n": 2**70},
     {b"bytes": {"a"}}, [{"n": number} for number in range(20_000)], bytes(2**20 - 100),
 ]  # fmt: skip
+
+
+class Cents(RootModel[Annotated[int, AfterValidator(lambda euros: 100 * euros)]]):
+    pass
 
 
 def service(name):
@@ -30,7 +35,11 @@ def service(name):
         async for item in channel:
             await channel.send(item)
 
-    return app, echo, talk
+    @app.on("pay")
+    async def pay(request: Request, amount: Cents) -> int:
+        return amount.root
+
+    return app, echo, talk, pay
 
 
 async def serve(name, seed):
@@ -44,12 +53,17 @@ async def serve(name, seed):
 
 
 async def check(*gateways):
+    async with connect(gateways[0]) as client:
+        for app, *_, pay in map(service, OWNERS):
+            await client.wait_ring(app, nodes=1)
+            assert await client.call(pay, "k", Cents(2)) == 200
     for gateway in gateways:
         async with connect(gateway, forward=True) as client:
-            for app, echo, talk in map(service, OWNERS):
+            for app, echo, talk, pay in map(service, OWNERS):
                 await client.wait_ring(app, nodes=1)
                 for value in VALUES:
                     assert await client.call(echo, "k", value) == value
+                assert await client.call(pay, "k", Cents(2)) == 200
                 async with client.open(talk, "k") as call:  # a stream is not forwarded
                     for value in VALUES:
                         await call.send(value)
