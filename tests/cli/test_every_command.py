@@ -64,10 +64,7 @@ ONE = {
         "integration/test_workflows.py::test_the_commands_show_stuck_runs_and_get_them_going",
     ),
     "workflows delete": "integration/test_workflows.py::test_a_run_is_cancelled_and_deleted_by_the_id_that_is_listed",
-    "top": (
-        "compatibility/test_own_commands.py::"
-        "test_a_node_of_a_release_has_what_the_table_says_and_serves_todays_commands"
-    ),
+    "top": "integration/test_access.py::test_commands_work_for_an_operator_and_are_one_line_for_others",
     "sim": "integration/test_new.py::test_a_failing_sweep_prints_the_reason_and_returns_its_status",
     "demo": "cli/test_demo_parts.py::test_the_demo_succeeds_only_if_the_totals_are_equal",
 }

@@ -48,7 +48,8 @@ def envelope(to: NodeId | None = None) -> Envelope:
 
 
 def state(cluster: str = "test") -> bytes:
-    parts = Envelope(source=MALLORY, incarnation=1, destination=None, sequence=0, message=State(more=True))
+    first = State(more=True, manifests=())
+    parts = Envelope(source=MALLORY, incarnation=1, destination=None, sequence=0, message=first)
     return encode_frame(parts, key=tag_key(cluster))
 
 

@@ -232,8 +232,8 @@ async def test_states_of_many_frames_arrive_whole() -> None:
 @pytest.mark.parametrize(
     "said",
     [
-        [State(more=True, digest=())],
-        [State(more=False, digest=tuple(Summary.of(record(f"x{n}")) for n in range(50)))],
+        [State(more=True, digest=(), manifests=())],
+        [State(more=False, digest=tuple(Summary.of(record(f"x{n}")) for n in range(50)), manifests=())],
     ],
     ids=["hangs up in the middle of a digest", "hangs up instead of showing what is wanted"],
 )

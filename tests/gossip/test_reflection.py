@@ -221,7 +221,7 @@ async def test_one_refutation_answers_all_claims_of_a_state() -> None:
                 source=other.gossiper.me.id,
                 incarnation=1,
                 destination=None,
-                message=State(more=False, digest=()),
+                message=State(more=False, digest=(), manifests=()),
                 rumours=said,
             )
             await stream.send_all(encode_frame(state, key=KEY))

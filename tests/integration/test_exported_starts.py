@@ -1,4 +1,4 @@
-"""An export carries the starts of runs that wait in deleted keys, or names the keys whose starts it lacks."""
+"""An export carries the starts of runs that wait in deleted keys."""
 
 import json
 
@@ -29,14 +29,10 @@ async def test_the_start_in_a_deleted_key_moves_to_another_cluster(state, tmp_pa
         await node.call(meters.act, "gone", "", "checkpoint delete")
         assert (await state(node, "list", "meters"))[1] == ""
 
-        status, out, err = await state(node, "export", "meters")
+        status, out, _ = await state(node, "export", "meters")
         _, line, end = map(json.loads, out.splitlines())
         assert (status, line.keys(), end) == (0, {"key", "starts"}, {"exported": 1})
         file.write_text(out)
-
-        status, out, err = await state(node, "export", "meters", "--format-version", "1")
-        assert (status, out.splitlines()[1:]) == (0, ['{"exported": 0}'])
-        assert "leaves out the starts of runs that wait in 1 key without a state: acme of meters" in err
 
     async with open_nodes(1, meters.app, storage=tmp_path / "new.sqlite") as (node,):
         for _ in range(2):

@@ -51,9 +51,9 @@ def test_an_export_has_the_records_that_were_imported_also_those_without_a_decla
     assert [line for line in out.splitlines() if '"records": [' not in line] == [HEADER, EMPTY, KEY, END]
 
 
-def test_an_export_without_records_has_version_1(state):
+def test_an_export_without_records_has_version_2_too(state):
     header, *lines = state("export", "chats", "--prefix", "e")[1].splitlines()
-    assert (json.loads(header)["version"], lines) == (1, [EMPTY, '{"exported": 1}'])
+    assert (json.loads(header)["version"], lines) == (2, [EMPTY, '{"exported": 1}'])
 
 
 def test_show_has_the_last_records_and_no_reminder(state):

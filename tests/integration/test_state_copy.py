@@ -11,6 +11,7 @@ import trio
 from swimring import Reminder, Request, Service
 from swimring.recipes import RunCancelled, WorkflowRun, Workflows
 from swimring.storage import database_copy, open_storage
+from swimring.storage.builtin import NO_SERVICE
 from tests.support.databases.fail_over import open_nodes
 from tests.support.suite.hanging import HANGS
 from tests.support.system.command_runner import run
@@ -114,8 +115,9 @@ async def test_runs_in_progress_go_on_exactly_in_postgresql_and_back_in_sqlite(s
         assert (status, "it is being written, so nothing was copied" in err) == (2, True)
 
     states, records = rows_of(old)
-    assert await state("copy", old, new) == (0, f"{len(states)} states, {len(records)} records copied\n", "")
-    assert json.loads((await state("copy", new, back, "--json"))[1]) == {"states": len(states), "records": len(records)}
+    keys = [row for row in states if row[1] != NO_SERVICE]  # swimring's own rows are copied, but not counted
+    assert await state("copy", old, new) == (0, f"{len(keys)} states, {len(records)} records copied\n", "")
+    assert json.loads((await state("copy", new, back, "--json"))[1]) == {"states": len(keys), "records": len(records)}
     assert rows_of(back) == [[pytest.approx(row, abs=1e-5) for row in rows] for rows in (states, records)]
     for target in (new, back):
         status, _, err = await state("copy", old, target)
@@ -201,7 +203,7 @@ async def test_a_database_that_fails_ends_with_status_1(state, postgres, tmp_pat
     assert (status, "s3cr3t" in err) == (1, False)
 
 
-async def test_an_imported_reminder_does_not_pay_again_and_version_1_says_what_it_lacks(state, tmp_path):
+async def test_an_imported_reminder_does_not_pay_again(state, tmp_path):
     bank = Bank()
     with trio.fail_after(HANGS):
         async with open_nodes(1, *bank.services, storage=tmp_path / "old.sqlite") as (node,):
@@ -210,11 +212,7 @@ async def test_an_imported_reminder_does_not_pay_again_and_version_1_says_what_i
             await node.call(bank.charge, "ada")
             await bank.has_failed.wait()
             _, whole, _ = await state("export", "wallets", "--join", node.me.address)
-            _, plain, err = await state("export", "wallets", "--format-version", 1, "--join", node.me.address)
-        header, *keys, _ = map(json.loads, plain.splitlines())
-        assert (header["version"], ["state" in line for line in keys]) == (1, [True] * 3)
-        assert ("receipts" in whole, "receipts" in plain, "notes" in plain) == (True, False, False)
-        assert "format version 1 leaves out the receipts and notes of 2 keys" in err
+        assert ("receipts" in whole, "notes" in whole) == (True, True)
 
         bank.is_down = False
         (tmp_path / "all.jsonl").write_text(whole)
