@@ -268,7 +268,7 @@ def test_every_value_can_be_printed_as_json(capsys: pytest.CaptureFixture[str]) 
     ("module", "command"),
     [
         ("cyclopts", ["members"]),
-        ("rich", ["members"]),
+        ("rich", ["top"]),
         ("anyio", ["members"]),
         ("watchfiles", ["dev", "examples/hello.py:app", "--reload"]),
     ],

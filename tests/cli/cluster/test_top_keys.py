@@ -107,7 +107,7 @@ async def test_durable_keys_are_measured_while_they_are_open_and_exist(cluster, 
 
 
 async def test_a_state_that_cannot_be_encoded_counts_with_its_copy_and_stays_as_it_is(cluster, top):
-    app, write = files()
+    app, write = files(sync=False)
     [contents] = app.owned
 
     @app.on("swap")
