@@ -163,7 +163,7 @@ async def test_a_node_that_sends_malformed_frames_gets_the_reason_before_the_con
         assert node.farewells[-1] == (GoAwayCode.PROTOCOL, link.reason)
 
 
-async def test_an_answer_that_is_not_cbor_ends_the_connection() -> None:
+async def test_an_answer_that_cannot_be_decoded_ends_the_connection() -> None:
     async with tiny_cluster() as cluster, open_connections() as pool:
         node = await cluster.start("a")
         node.raw_reply = b"\xff"
@@ -174,4 +174,4 @@ async def test_an_answer_that_is_not_cbor_ends_the_connection() -> None:
         await node.wait_unconnected()
         code, reason = node.farewells[-1]
         assert code == GoAwayCode.PROTOCOL
-        assert "CBOR" in reason
+        assert "MessagePack" in reason

@@ -158,9 +158,8 @@ LATER = st.lists(
 @pytest.mark.slow
 def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
     def message(parent, age):
-        return with_extension(
-            [[], parent, 0, None, [], [b"c" * 8, 2, 1, age, True, b"m" * 8, *of_id], *items], flags=flags << 5
-        )
+        call_id = [b"c" * 8, 2, 1, age, True, b"m" * 8, b"p" * 8, *of_id]
+        return with_extension([[], parent, 0, None, [], call_id, *items], flags=flags << 5)
 
     header, _ = split_request(message(None, 1000))
     assert replace(header, traceparent=PARENT, once=replace(header.once, age=2)).to_bytes() == message(PARENT, 2000)

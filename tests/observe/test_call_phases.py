@@ -92,9 +92,9 @@ async def test_swimring_trace_shows_the_wait_and_the_call_that_timed_out(cluster
 
 
 def test_the_summary_of_swimring_trace_counts_the_wait_and_the_slowest_of_few_calls():
-    of_old_node = {"outcome": "ok", "seconds": 0.017, "missed": 0}
-    waited = {**of_old_node, "phases": {"wait": 2.993, "handler": 0.017}}
-    summary = _summary([of_old_node, waited], SimpleNamespace(name="a"), 30)
+    untimed = {"outcome": "ok", "seconds": 0.017, "missed": 0, "phases": {}}
+    waited = {**untimed, "phases": {"wait": 2.993, "handler": 0.017}}
+    summary = _summary([untimed, waited], SimpleNamespace(name="a"), 30)
     assert summary.endswith("half within 17.00 ms, 99 in 100 within 3010.00 ms")
 
 
