@@ -11,16 +11,17 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["sqlite", "postgresql", pytest.param("mongodb", marks=ON_MONGODB)])
-def storage(request, tmp_path):
+def storage(request):
     if request.param == "sqlite":
-        yield str(tmp_path / "wallets.sqlite")
+        yield None  # the cluster's own file
     elif request.param == "postgresql":
         yield request.getfixturevalue("tcp_postgres").url()
     else:
         with run_mongodb() as servers:
-            yield servers.url()
+            servers.initiate("a", servers.add_set("a"))
+            yield servers.url(at="a0")
 
 
 async def test_the_sum_stays_and_the_order_of_each_pair_holds(storage, seed):
-    async with open_real_cluster(storage=storage, seed=seed) as cluster:
+    async with open_real_cluster(storage=storage, seed=seed, faults=True) as cluster:
         await check_law(cluster, rate=4, pause=2)
