@@ -12,7 +12,7 @@ from tests.support.suite.explorations import explore, replay, start
 pytestmark = pytest.mark.slow
 
 app = Service("wallets")
-wallets = app.own_keys(int, durable=True)
+wallets = app.own_keys(int, durable=True, sends=True)
 
 
 @app.on("add", once=True)
@@ -38,7 +38,7 @@ async def send(request: Request, reminder: Reminder[str]) -> None:
     await request.node.call(add, reminder.data, 1)
 
 
-@wallets.on_reminder("once.changed", shared=True)
+@wallets.on_reminder("once.diverged", shared=True)
 async def send_another_sum(request: Request, reminder: Reminder[str]) -> None:
     await request.node.call(add, reminder.data, reminder.attempt)
     if reminder.attempt == 1:
@@ -75,7 +75,7 @@ def test_an_accepted_handler_is_not_reported(name):
     assert "warns" not in "\n".join(explore(pays, only="cancel", accepted=[name]).notes())
 
 
-@pytest.mark.parametrize("event", ["turn.deadlock", "once.changed", "once.undone"])
+@pytest.mark.parametrize("event", ["turn.deadlock", "once.diverged", "once.undone"])
 def test_the_mistake_of_a_reminder_is_reported_and_a_test_that_expects_it_sees_it(caplog, event):
     async def test(cluster):
         caplog.clear()
@@ -88,6 +88,40 @@ def test_the_mistake_of_a_reminder_is_reported_and_a_test_that_expects_it_sees_i
     search = explore(test, only="no such fault", is_strict=True)
     assert (search.failure, search.runs_only_once) == (None, False)
     assert f"warns without a fault\n    {event}: " in "\n".join(search.summary())
+
+
+@wallets.on_reminder("charge", shared=True)
+async def charge_the_price_of_the_moment(request: Request, reminder: Reminder[str]) -> None:
+    await request.node.call(add, reminder.data, round(trio.current_time() * 1000))
+
+
+def test_a_call_that_diverges_only_after_a_fault_is_found():
+    async def test(cluster):
+        node = await start(cluster, app)
+        await node.call(plan, "a", "charge", "b")
+        await trio.sleep(60)
+
+    summary = "\n".join(explore(test).summary())
+    assert "once.diverged: wallets:add of key 'b'" in summary
+    assert "warns without a fault" not in summary
+
+
+@app.on("send", once=True)
+async def pay_by_sending(request: Request) -> None:
+    wallets.of(request).state -= 1
+    await wallets.of(request).send(add, "shop", 1)
+
+
+def test_a_sent_payment_passes_each_fault():
+    async def test(cluster):
+        node = await start(cluster, app)
+        await node.call(pay_by_sending, "ada")
+        await trio.sleep(60)
+        assert [await node.call(add, key, 0) for key in ("ada", "shop")] == [-1, 1]
+
+    search = explore(test, 30)
+    assert search.failure is None
+    assert "once." not in "\n".join(search.summary())
 
 
 def notes_about_one_post(*, reminder_is_shared=False, receiver_is_shared=False, to="b", accepted=(), **options):
