@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service
-from swimring.recipes import Step, WorkflowRun, Workflows
+from swimring.recipes import NoSuchRun, Step, WorkflowRun, Workflows
 
 pytestmark = pytest.mark.slow
 
@@ -158,12 +158,15 @@ async def test_runs_that_keys_and_reminders_in_the_backup_start_keep_their_step_
     assert len(payments.ids) == 4
 
 
-async def test_a_run_that_a_name_starts_again_after_its_deletion_pays_again(cluster):
+async def test_a_deleted_run_pays_again_only_if_another_name_starts_it(cluster):
     payments = Payments()
     [node] = await cluster.start(1, payments.flows)
-    for _ in range(2):
-        await payments.pay_if_approved.start(node.node.repeated_as("the rent"), "rent")
+    for name in "May", "June":
+        await payments.pay_if_approved.start(node.node.repeated_as(name), "rent")
         await payments.approve_and_delete(node.node)
+        await payments.pay_if_approved.start(node.node.repeated_as(name), "rent")
+        with pytest.raises(NoSuchRun):
+            await payments.flows.status(node.node, "rent")
     assert len(payments.ids) == 2
 
 
