@@ -58,8 +58,8 @@ class Writes(Protocol):
     def only_starts(self, reminders: Reminders) -> Reminders:
         """Return those of ``reminders`` that start a workflow. Only these are allowed in a key without a state."""
 
-    def drop_starts(self, *, keep: int = 0) -> None:
-        """Take back `starts`. To undo only the latest, pass as ``keep`` how many there were before them."""
+    def drop_starts(self) -> None:
+        """Take back `starts`."""
 
 
 class RecordEdits(Protocol):
