@@ -414,6 +414,19 @@ def test_a_check_finds_a_declaration_that_cannot_work(run, tmp_path, request, de
     assert (status, text in " ".join(err.split())) == (2, True)
 
 
+@pytest.mark.parametrize(("guards", "expected"), [("[]", 2), ("[Depends(signed_in)]", 0)], ids=["open", "guarded"])
+def test_a_check_finds_a_route_without_its_sign_in(run, tmp_path, request, guards, expected):
+    program = tmp_path / f"site_{request.node.callspec.id}.py"
+    program.write_text(
+        "from fastapi import Depends, FastAPI\nfrom swimring import asgi\nfrom swimring.recipes import Presence\n"
+        "app, web = Presence('room', str), FastAPI()\n"
+        "def signed_in(): ...\n"
+        f"web.include_router(asgi.routes(app, given={{'name': signed_in}}), dependencies={guards})\n"
+    )
+    status, _, err = run("config", "check", f"{program}:app", "--http", "8000", "--web", f"{program}:web")
+    assert (status, "/room/people" in err) == (expected, expected == 2)
+
+
 def test_an_empty_variable_does_not_open_all_handlers_to_the_web(run, monkeypatch):
     monkeypatch.setenv("SWIMRING_WEB", "")
     status, _, err = run("config", "check", "--http", "8000")
