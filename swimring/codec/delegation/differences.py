@@ -31,6 +31,10 @@ from .layouts import SCALARS, Layout, layout_of
 
 _MISSING: Final = object()
 _UNCHANGED: Final = "a value that pydantic reads back as it is"
+_LASTING_NAMES: Final = (
+    "a field, a text key, or a key of the declared type. Convert a datetime in the hour that occurs twice with "
+    "astimezone(UTC)"
+)
 _AS_PLAIN_DATA: Final = (
     "plain data, since the annotation does not choose this class. Convert it first, as with Anthropic's "
     "block.to_dict(), or pydantic-ai's ModelMessagesTypeAdapter.validate_json(result.new_messages_json())"
@@ -153,7 +157,7 @@ def _difference(value: object, back: object) -> Violation:
     if value is _MISSING:
         return Violation(f"nothing, which would come back as {other}", _UNCHANGED)
     if back is _MISSING:
-        return Violation(f"{name}, which would not come back under this name", f"{_UNCHANGED}: a field, or a text key")
+        return Violation("a key or attribute that would not come back as it is", _LASTING_NAMES)
     if type(back) is type(value):
         return Violation(f"{type(value).__name__}, which would come back changed", _UNCHANGED)
     found = f"{name}, which would come back as {other}"
