@@ -168,6 +168,11 @@ ADVICE_BY_CAUSE: Final[dict[str, Advice]] = {
         "the memory for states is full",
         "add nodes, raise `state_memory`, or give the keys a `forget_after`",
     ),
+    "RetryDiverged": Advice(
+        "Retries differ from their first attempt",
+        "a reminder, a step or a handler has run again, and asks for other calls than those that have counted",
+        "compute the arguments before the work begins, or put the call inside `retries_may_differ`",
+    ),
     "StateUnavailable": _STORAGE,
     "StorageError": _STORAGE,
     "StoreError": Advice(
