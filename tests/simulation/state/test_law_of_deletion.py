@@ -27,7 +27,7 @@ STEPS_OF = {
     "state": ["state", "change", "assign"],
     "open_records": ["append"],
     **{name: [name] for name in ("view", "exists", "call_id", "kept", "checkpoints", "changes", "turn", "wait_moving")},
-    **{name: [name] for name in ("checkpoint", "delete", "remind", "forget_reminder", "run_reminder")},
+    **{name: [name] for name in ("checkpoint", "delete", "remind", "forget_reminder", "run_reminder", "send")},
 }
 WRITES = "change", "assign", "append", "checkpoint", "delete", "remind", "forget_reminder"
 KINDS = (
@@ -95,7 +95,7 @@ class Bank:
         options = {"durable": True} if durable else {"replicas": 1}
         options |= {"initial": self.load} if auto_create else {"auto_create": False}
         self.wallets = self.app.own_keys(
-            Wallet, one_at_a_time="without turns" not in kind, idle=1, **{"replicas": 0} | options
+            Wallet, one_at_a_time="without turns" not in kind, idle=1, sends=True, **{"replicas": 0} | options
         )
         self.ledger = self.wallets.records("ledger", str) if durable else None
         self.declare_helpers()
@@ -187,6 +187,8 @@ class Bank:
                     await own.remind("ring", id="new", after=RINGS_AFTER)
                 case "forget_reminder":
                     await own.forget_reminder("ring", id="old")
+                case "send" if self.kind != "reminder":  # that kind is refused
+                    await own.send(self.show, "another key")
                 case "run_reminder":
                     await own.run_reminder("none", trio.sleep)
                 case "changes":
