@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+own_span: Final = ContextVar[object]("swimring_own_span", default=None)
+"""The last span that swimring has made current. `current_trace` stands for it, and a block may have changed that."""
+
 
 def span_ids(among: Iterable[Any] | None = None) -> dict[str, str]:
-    """Return the log's fields for the first span ``among`` these objects, or for the current one; empty if none."""
+    """Return the log's fields for the first span ``among`` these objects, or for the program's current one."""
     module = sys.modules.get("opentelemetry.trace")
     if module is None or not hasattr(module, "Span") or not hasattr(module, "get_current_span"):  # not fully imported
         return {}
-    for candidate in [module.get_current_span()] if among is None else among:
+    if among is None:
+        current = module.get_current_span()
+        among = () if current is own_span.get() else (current,)
+    for candidate in among:
         if issubclass(type(candidate), module.Span) and (ids := candidate.get_span_context()).is_valid:
             return {"trace_id": f"{ids.trace_id:032x}", "span_id": f"{ids.span_id:016x}"}
     return {}
