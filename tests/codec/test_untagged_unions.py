@@ -115,7 +115,7 @@ def test_a_state_that_fits_only_without_its_notes_is_written_without_them():
     kind = model_with(list[Point | Named])
     form = StateForm(kind, setting="points")
     state = kind(part=[Point(x=1), Named(x=1, name="a" * 500)] * 1000)
-    raw = form.check(state, ()).raw
+    raw = form.check(state, ())[0]
     assert raw == form.dump(state) == encode(state.model_dump())
     assert len(raw) <= MAX_STATE_BYTES < len(Serializer(kind).dump(state))
     assert form.open(raw)[0] == state

@@ -224,7 +224,7 @@ class WithSetter:
 )
 def test_checks_after_the_encoding_give_the_same_bytes_and_no_warning(kind, state, caplog):
     form = StateForm(kind, setting="a state", in_memory=True)
-    assert form.check(state, ()).raw == codec.Serializer(kind).dump(state)
+    assert form.check(state, ())[0] == codec.Serializer(kind).dump(state)
     assert not caplog.records
 
 
@@ -249,7 +249,7 @@ def test_a_value_that_a_registered_type_encodes_and_keeps_has_its_note():
     topics = codec.Serializer(Topic)
     codec.register(Sealed, dump=cache(lambda _sealed: topics.dump(Topic("a"))), load=lambda _wire: Sealed())
     valid = StateForm(tuple[Sealed, NotNegative], setting="a state").check((Sealed(), 0), ())
-    assert codec.decode(valid.raw) == [topics.dump(Topic("a")), 0]
+    assert codec.decode(valid[0]) == [topics.dump(Topic("a")), 0]
 
 
 def test_a_validator_that_removes_what_it_refuses_still_refuses_the_state():
@@ -286,13 +286,13 @@ def test_a_value_that_broke_a_rule_when_its_key_opened_can_be_put_back_after_a_r
     state.value = 2
     repaired = form.check(state, tolerated, opened)
     state.value = 1
-    assert form.check(state, tolerated, repaired).raw == opened.raw
+    assert form.check(state, tolerated, repaired)[0] == opened[0]
 
 
 def test_a_value_that_an_earlier_class_has_stored_gets_its_note_without_a_change():
     form = StateForm(model(Annotated[str, AfterValidator(lambda text: f"#{text}")], ""), setting="a state")
     _, _, opened = form.open(codec.encode({"value": "#a", "visits": 0}))
-    assert codec.decode(opened.raw) == {"value": "#a", "visits": 0, "$as_is": ["value"]}
+    assert codec.decode(opened[0]) == {"value": "#a", "visits": 0, "$as_is": ["value"]}
 
 
 @pytest.mark.parametrize("place", ["union", "delegated", "url"])
