@@ -10,8 +10,8 @@ from swimring.testing import PacketKind, Verdict
 DAY = 86_400
 
 
-@pytest.mark.parametrize(("retry_by", "left"), [("an error of the handler", 90), ("a new reminder", 90), (None, 100)])
-async def test_a_quiet_key_repeats_its_refusal_unless_it_raises_or_the_reminder_is_new(cluster, retry_by, left):
+@pytest.mark.parametrize("retry_by", ["an error of the handler", "a new reminder", "an error of the reminder"])
+async def test_a_debit_that_a_quiet_key_has_refused_is_tried_again_and_counts_once(cluster, retry_by):
     app = Service("bank")
     keys = app.own_keys(int, durable=True)
     debits = []
@@ -48,8 +48,8 @@ async def test_a_quiet_key_repeats_its_refusal_unless_it_raises_or_the_reminder_
     await trio.sleep(30)
     await one.node.call(add, "wallet", 100)
     await trio.sleep(300)
-    assert await one.node.call(add, "wallet", 0) == left
-    assert (len(debits) == 1) == (retry_by is None)
+    assert await one.node.call(add, "wallet", 0) == 90
+    assert (debits[0], debits[-1]) == (0, 100)
 
 
 async def test_runs_that_are_cancelled_by_force_after_a_restore_neither_charge_nor_refund(cluster):

@@ -336,7 +336,7 @@ async def test_a_history_that_is_written_at_the_join_has_the_visits_that_a_watch
         async with room.watch(day.node, "lobby") as changes:
             async for change in changes:
                 watched.update(change.joined)
-                await trio.sleep(0.05)
+                await trio.sleep(2)  # so that whole visits fall between two of its reads
 
     day = await Day.begin(cluster, room)
     await day.run(act, beside=[watch])

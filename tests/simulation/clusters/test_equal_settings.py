@@ -60,7 +60,8 @@ async def test_a_cluster_that_is_mixed_already_accepts_a_node_that_agrees_with_o
 
 
 async def test_a_member_with_full_metadata_is_asked_although_it_announces_nothing(cluster):
-    await cluster.start(1, app, points=256, tags={"a": "x" * 492})
+    [full] = await cluster.start(1, app, points=256, tags={"a": "x" * 484})
+    assert full.node.me.metadata.serving_state.level == 0
     refusal = pytest.RaisesExc(ConfigError, match="n2 has 128, but n1 has 256")
     with pytest.RaisesGroup(refusal, flatten_subgroups=True, allow_unwrapped=True):
         await cluster.start(1, app)
