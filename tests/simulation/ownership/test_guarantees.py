@@ -346,14 +346,28 @@ def test_a_state_is_lost_if_all_of_its_copies_crash(seed: int, everybody: bool) 
 
 
 @pytest.mark.quick
-def test_changes_without_a_checkpoint_are_lost_in_a_crash(seed: int) -> None:
+@pytest.mark.parametrize(("save", "restored"), [(False, 5), (True, 3)])
+def test_a_crash_loses_only_a_change_whose_save_was_put_off(seed: int, save: bool, restored: int) -> None:
     async def scenario() -> None:
-        bank = Bank()
+        app = Service("counters")
+        counters = app.own_keys(int, replicas=1, one_at_a_time=False)
+
+        @app.on("add")
+        async def add(request: Request, amount: int, save: bool) -> int:
+            own = counters.of(request)
+            async with own.turn(save=save):
+                own.state += amount
+                return own.state
+
         async with open_sim_cluster() as cluster:
-            owner, asker = await bank.open(cluster)
-            assert await asker.node.call(bank.take, "k", 2) == 3
-            owner.crash()
-            assert await asker.node.call(bank.balance, "k") == 5
+            await cluster.start(3, app)
+            [asker] = await cluster.start(1)
+            await cluster.settled()
+            assert await asker.node.call(add, "k", 5, save=True) == 5
+            assert await asker.node.call(add, "k", -2, save=save) == 3
+            cluster.owner_of("k", app).crash()
+            await cluster.settled()
+            assert await asker.node.call(add, "k", 0, save=True) == restored
 
     run_simulation(scenario, seed=seed)
 

@@ -32,34 +32,39 @@ class Record:
 
 
 class Records:
-    """A service of records."""
+    """A service of records. It can put a save off only with ``one_at_a_time=False``."""
 
-    def __init__(self, *, counts_reads: bool = False, sync: bool = True, replicas: int = 3) -> None:
+    def __init__(
+        self, *, counts_reads: bool = False, one_at_a_time: bool = True, sync: bool = True, replicas: int = 3
+    ) -> None:
         self.service = Service("records")
-        self.owned = self.service.own_keys(Record, replicas=replicas, sync=sync)
+        self.owned = self.service.own_keys(Record, replicas=replicas, sync=sync, one_at_a_time=one_at_a_time)
 
         @self.service.on("write")
         async def write(request: Request, value: int) -> int:
             own = self.owned.of(request)
-            own.state.value = value
-            await own.checkpoint()
-            return own.state.value
+            async with own.turn():
+                own.state.value = value
+                await own.checkpoint()
+                return own.state.value
 
         @self.service.on("read", idempotent=True)
         async def read(request: Request) -> int:
-            state = self.owned.of(request).state
-            state.reads += counts_reads
-            return state.value
+            own = self.owned.of(request)
+            async with own.turn(save=False):
+                own.state.reads += counts_reads
+                return own.state.value
 
         @self.service.on("give up")
         async def give_up(request: Request, value: int) -> int:
             """Abandon a checkpoint, and leave a later state to the hand-off."""
             own = self.owned.of(request)
-            own.state.value = value
-            with trio.move_on_after(0.2):
-                await own.checkpoint()
-            own.state.value = value + 1
-            return own.state.value
+            async with own.turn(save=False):
+                own.state.value = value
+                with trio.move_on_after(0.2):
+                    await own.checkpoint()
+                own.state.value = value + 1
+                return own.state.value
 
         self.write, self.read, self.give_up = write, read, give_up
 
@@ -119,7 +124,8 @@ class Sides:
 
 async def one_side_writes(kind: str) -> list[str]:
     """Return the keys whose last acknowledged write is missing in the end."""
-    records = Records(counts_reads=kind == "counted reads", sync=kind != "asynchronous")
+    counts_reads = kind == "counted reads"
+    records = Records(counts_reads=counts_reads, one_at_a_time=not counts_reads, sync=kind != "asynchronous")
     async with open_sim_cluster() as cluster:
         nodes = await cluster.start(5, records.service, profile=QUICK)
         await cluster.settled()
@@ -149,7 +155,7 @@ def test_writes_are_lost_if_an_opening_counts_as_a_write(monkeypatch: pytest.Mon
 
 async def abandon_a_checkpoint_before_a_drain(told: list[object]) -> None:
     """Add the answer of the call to ``told``, and the value that is read after its owner has left in good order."""
-    records = Records(replicas=1)
+    records = Records(replicas=1, one_at_a_time=False)
     async with open_sim_cluster() as cluster:
         nodes = await cluster.start(4, records.service)
         asker, _ = await cluster.start(2, records.service, weight=0)

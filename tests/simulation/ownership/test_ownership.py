@@ -159,18 +159,18 @@ def test_both_sides_of_a_partition_serve_and_the_later_fence_wins(seed: int) -> 
             nodes = await cluster.start(5, counters.service)
             await cluster.settled()
             cluster.check(one_owner_per_fence())
-            left, right = nodes[:5], nodes[5:]  # a smaller side would refuse the keys of the other
+            few, many = nodes[:2], nodes[2:]
             keys = [f"k{number}" for number in range(20)]
             for key in keys:
                 await nodes[0].node.call(counters.add, key)
-            with cluster.partition(left, right):
+            with cluster.partition(few, many):
                 async with counters.load(cluster, keys=10, rate=5, reads=1.0):
                     await trio.sleep(40)
-                for side in (left, right):
+                for side in (few, many):
                     for key in keys:
                         assert await side[0].node.call(counters.add, key) == 2
                 for key in keys[:10]:
-                    assert await left[1].node.call(counters.add, key) == 3
+                    assert await few[1].node.call(counters.add, key) == 3
                 fences = open_at_once(cluster)
             assert await cluster.settled() < Profile.lan().heal_interval + 10
             await trio.sleep(10)
@@ -197,16 +197,16 @@ def test_state_stored_on_one_side_of_a_partition_is_found_by_the_other_side_afte
         async with open_sim_cluster() as cluster:
             nodes = await cluster.start(10, counters.service)
             await cluster.settled()
-            few, many = nodes[:5], nodes[5:]  # a smaller side would refuse the keys of the other
+            left, right = nodes[:5], nodes[5:]  # a smaller side would refuse the keys of the other
             keys = [f"k{number}" for number in range(30)]
-            with cluster.partition(few, many):
+            with cluster.partition(left, right):
                 await trio.sleep(40)
                 for key in keys:
-                    assert await many[0].node.call(counters.add, key) == 1
+                    assert await right[0].node.call(counters.add, key) == 1
                 await trio.sleep(3)
             await cluster.settled()
             for key in keys:
-                assert await few[0].node.call(counters.add, key) == 2
+                assert await left[0].node.call(counters.add, key) == 2
 
     run_simulation(scenario, seed=seed)
 

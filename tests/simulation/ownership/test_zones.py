@@ -15,6 +15,7 @@ from swimring.node.settings import check_settings
 from swimring.recipes import KeyValue
 from swimring.ring import HashRing
 from swimring.testing import SimCluster, SimNode, open_sim_cluster, run_simulation
+from tests.support.state.rolls import evict_dead
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,6 +67,9 @@ async def lose_a_zone(seed: int, *, named: bool = True) -> dict[str, int]:
             assert (len(zones), len(set(zones)) > 1) == (replicas + 1, True), (key, zones)
         for node in lost:
             node.crash()
+        if not named:  # the rest is a minority, which refuses the keys without a copy until their holders are evicted
+            await cluster.settled()
+            await evict_dead(cluster)
         return await store.get_many(caller.node, KEYS)
 
 
