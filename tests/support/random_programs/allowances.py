@@ -24,7 +24,7 @@ class Allowance(Enum):
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
         "state.md",
-        "After deleting its key, a handler can still use `own.state`. "
+        "After deleting its key, a handler can still use `own.state` until its turn ends. "
         "What it does next decides whether the key comes back",
     )
     OLDER_THAN_A_DELETION = "state.md", "After a key is deleted, code that began earlier gets `OwnershipLost`"
