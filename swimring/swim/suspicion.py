@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from swimring.identity import Incarnation, NodeId
+    from swimring.identity import NodeId
 
     from .config import Profile
 
@@ -58,14 +58,11 @@ class SuspicionTimeout:
 class Suspicion:
     """The accusation of one incarnation of a member, with all its accusers."""
 
-    __slots__ = ("_accusers", "_waits", "first_accuser", "incarnation", "started", "suspect")
+    __slots__ = ("_accusers", "_waits", "first_accuser", "started", "suspect")
 
-    def __init__(
-        self, *, suspect: NodeId, incarnation: Incarnation, accuser: str, now: float, durations: SuspicionTimeout
-    ) -> None:
+    def __init__(self, *, suspect: NodeId, accuser: str, now: float, durations: SuspicionTimeout) -> None:
         """Start at ``now``. ``accuser`` is the name of the first accuser, which never counts as a confirmation."""
         self.suspect = suspect
-        self.incarnation = incarnation
         self.started = now
         self.first_accuser = accuser
         self._accusers: tuple[str, ...] = (accuser,)  # short: accusers beyond the expected number are not added

@@ -30,7 +30,7 @@ def test_markers_lead_from_a_row_to_a_row(use):
 def test_a_program_may_combine_and_replace_the_keywords_of_a_form():
     assert replace(STORED, trusted=False).use is Use.STORED_ARGUMENT
     own = Form(stored=True)
-    assert (own.stored, own.complete, own.warns_of_renamed, own.has_versions) == (True, False, True, True)
+    assert (own.stored, own.complete, own.use.warns_of_renamed, own.use.has_versions) == (True, False, True, True)
     assert compile_validator(list[int], form=own).load([1]) == [1]
 
 

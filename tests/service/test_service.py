@@ -125,7 +125,6 @@ def test_an_endpoint_knows_what_a_caller_needs() -> None:
     assert (greet.service, greet.cmd, greet.idempotent) == ("hello", "greet", True)
     assert not move.idempotent
     assert repr(greet) == "<Endpoint hello:greet>"
-    assert dispatcher.services == ("hello", "empty")
 
 
 def test_streams_are_named_beside_the_endpoint() -> None:

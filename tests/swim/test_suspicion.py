@@ -50,9 +50,7 @@ def test_confirmations_shorten_by_their_logarithm(confirmations: int, elapsed: f
     ],
 )
 def test_the_profiles_give_these_times(profile: Profile, members: int, seconds: list[float]) -> None:
-    suspicion = Suspicion(
-        suspect=NodeId("bob", 1), incarnation=1, accuser="me", now=100, durations=SuspicionTimeout(profile, members)
-    )
+    suspicion = Suspicion(suspect=NodeId("bob", 1), accuser="me", now=100, durations=SuspicionTimeout(profile, members))
     found = [suspicion.deadline - 100]
     for number in range(len(seconds) - 1):
         assert suspicion.confirm(f"other{number}")
@@ -62,9 +60,7 @@ def test_the_profiles_give_these_times(profile: Profile, members: int, seconds: 
 
 
 def test_the_first_accuser_and_repeated_ones_confirm_nothing() -> None:
-    suspicion = Suspicion(
-        suspect=NodeId("bob", 1), incarnation=1, accuser="me", now=0, durations=SuspicionTimeout(WAN, 9)
-    )
+    suspicion = Suspicion(suspect=NodeId("bob", 1), accuser="me", now=0, durations=SuspicionTimeout(WAN, 9))
     assert not suspicion.confirm("me")
     assert suspicion.confirm("carol")
     assert not suspicion.confirm("carol")

@@ -136,9 +136,7 @@ SHORT = dataclasses.replace(
 
 
 def suspicion(members: int, confirmations: int) -> Suspicion:
-    suspected = Suspicion(
-        suspect=NodeId("bob", 1), incarnation=1, accuser="a", now=0, durations=SuspicionTimeout(SHORT, members)
-    )
+    suspected = Suspicion(suspect=NodeId("bob", 1), accuser="a", now=0, durations=SuspicionTimeout(SHORT, members))
     for number in range(confirmations):
         suspected.confirm(f"c{number}")
     return suspected
