@@ -12,10 +12,9 @@ from hypothesis import strategies as st
 
 from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-from swimring.identity import CallId
+from swimring.identity import AttemptCallId, CallId, TwofoldCallId
 from swimring.mux import CallHeader, header_allowance
-from swimring.mux.call_header import encode_offer, small_request, split_request
-from swimring.mux.frames import END, Kind, frame
+from swimring.mux.call_header import encode_offer, split_request
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
@@ -42,31 +41,28 @@ def test_an_expired_deadline_is_sent_as_zero(remaining: float) -> None:
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("remaining", [math.inf, 0.0, -math.inf, 0.0001, 12.5, 1e12])
 @pytest.mark.parametrize("key", [None, "", "k", "schlüssel", b"", b"\x00\xff"])
-def test_a_small_request_has_the_same_bytes_as_the_general_form(
-    key: str | bytes | None, remaining: float, *, idempotent: bool
-) -> None:
+def test_a_header_keeps_its_key_its_flag_and_its_deadline(key, remaining, idempotent):
     header = CallHeader(ns="kv", cmd="größe", key=key, remaining=remaining, idempotent=idempotent)
-    packed = small_request(7, "kv", "größe", key, remaining, b"body", idempotent=idempotent)
-    assert packed == frame(Kind.REQUEST, END, 7, header.to_bytes() + b"body")
+    rounded = {-math.inf: 0.0, 0.0001: 0.001, 1e12: math.inf}.get(remaining, remaining)
+    assert split_request(header.to_bytes() + b"body") == (replace(header, remaining=rounded), b"body")
 
 
 @pytest.mark.parametrize(
     ("ns", "cmd", "key"),
     [("n" * 256, "", None), ("", "c" * 256, None), ("\ud800", "", None), ("", "", "\ud800"), ("", "", "k" * 1025)],
 )
-def test_a_small_request_checks_names_and_keys(ns: str, cmd: str, key: str | None) -> None:
+def test_a_header_checks_names_and_keys(ns: str, cmd: str, key: str | None) -> None:
     with pytest.raises(LocalProtocolError):
-        small_request(1, ns, cmd, key, math.inf, b"", idempotent=False)
+        CallHeader(ns, cmd, key).to_bytes()
 
 
 TRACED = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00"
 
 
 @pytest.mark.parametrize("traceparent", [None, TRACED, f"{TRACED}-more", "", "x", "ü" * 55, "ü" * 27 + "x", "x" * 128])
-def test_a_small_request_with_a_trace_has_the_same_bytes_as_the_general_form(traceparent: str | None) -> None:
+def test_a_trace_alone_is_written_as_cbor_would_write_it(traceparent: str | None) -> None:
     header = CallHeader(ns="kv", cmd="put", key="k", traceparent=traceparent)
-    packed = small_request(7, "kv", "put", "k", math.inf, b"body", idempotent=False, traceparent=traceparent)
-    assert packed == frame(Kind.REQUEST, END, 7, header.to_bytes() + b"body")
+    assert header.extension() == (b"" if traceparent is None else encode([[], traceparent, 0]))
     assert split_request(header.to_bytes() + b"body") == (header, b"body")
 
 
@@ -108,9 +104,9 @@ def test_a_malformed_id_of_a_call_is_refused(once: object) -> None:
 
 
 @pytest.mark.parametrize("traceparent", ["x" * 129, "\ud800"])
-def test_a_small_request_checks_its_traceparent(traceparent: str) -> None:
+def test_a_header_checks_its_traceparent(traceparent: str) -> None:
     with pytest.raises(LocalProtocolError):
-        small_request(1, "kv", "put", "k", math.inf, b"", idempotent=False, traceparent=traceparent)
+        CallHeader("kv", "put", "k", traceparent=traceparent).to_bytes()
 
 
 def test_an_extension_similar_to_that_of_a_trace_is_refused() -> None:
@@ -176,3 +172,14 @@ def test_the_input_note_is_the_seventh_item():
     header = CallHeader(remaining=1, input_note=b"note")
     assert header.to_bytes() == with_extension([[], None, 0, None, [], None, b"note"])
     assert split_request(header.to_bytes())[0] == header
+
+
+@pytest.mark.parametrize("kind", [CallId, TwofoldCallId, AttemptCallId])
+@pytest.mark.parametrize("age", [None, 1.5])
+@pytest.mark.parametrize("traceparent", [None, TRACED, f"{TRACED} a=b"])
+def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):
+    second = {} if kind is CallId else {"meaning": b"meaning!"}
+    once = kind(caller=b"by bytes", number=2**63 - 1, lowest=2**32, age=age, **second)
+    header = CallHeader("s", "c", "k", traceparent=traceparent, once=once)
+    arrived, _ = split_request(header.to_bytes())
+    assert (arrived, repr(arrived.once)) == (header, repr(once))

@@ -374,10 +374,11 @@ async def test_nothing_of_one_request_is_seen_by_the_next_on_the_same_worker(clo
         with trio.fail_after(1):
             await peer.request(OutgoingCall(cmd="first"))
         await trio.sleep(5)
-        await peer.request(OutgoingCall(cmd="second"))
-    assert [mark for mark, _, _ in seen] == ["unset", "unset"]
-    assert seen[0][2] is seen[1][2]
-    assert seen[1][1] > trio.current_time() + 1000
+        for cmd in "second", "third":  # a call that waits keeps its worker, so two workers take turns at reading
+            await peer.request(OutgoingCall(cmd=cmd))
+    assert [mark for mark, _, _ in seen] == ["unset"] * 3
+    assert seen[0][2] is seen[2][2]
+    assert seen[2][1] > trio.current_time() + 1000
 
 
 async def test_a_worker_that_was_cancelled_serves_the_next_call_uncancelled(clock: MockClock) -> None:

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from swimring.calls.streams.stream_sources import NO_STREAMS
 from swimring.calls.tasks.call_scopes import CallScopes
-from swimring.codec import as_cbor, unpack
-from swimring.mux import CallState, FastCall, encode_fields, join_message, pack_message, split_message
+from swimring.codec import as_cbor, pack, unpack
+from swimring.errors import LocalProtocolError
+from swimring.mux import CallState, FastCall, encode_fields, join_message, split_message
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -256,19 +257,19 @@ def outgoing(
     Raises:
         InvalidRequest: it is no mapping with text keys, or its ns, cmd or key is of the wrong kind. Nothing was sent.
     """
-    packed = pack_message(message)
-    if packed is None:  # the fast encoder takes only ordinary messages
-        ns, cmd, some_key, fields = split_message(message)
-        call = OutgoingCall(ns, cmd, some_key, fields, idempotent, streams)
-        if isinstance(message, NotedMessage):
-            call.options = call.options._replace(input_note=message.input_note)
+    ns, cmd, key, fields = split_message(message)
+    call = OutgoingCall(ns, cmd, key, fields, idempotent, streams)
+    if isinstance(message, NotedMessage):
+        call.options = call.options._replace(input_note=message.input_note)
         if type(message) is EncodedMessage:
             call.body = message.body
             call.relies = idempotent  # only a caller that has the handler's declaration makes such a message
-        return call
-    ns, cmd, key, body = packed
-    call = OutgoingCall(ns, cmd, key, None, idempotent, streams)
-    call.body = body
+    elif key is not None:  # no pattern has to match its fields here, so a call that waits holds only their bytes
+        try:
+            call.body = pack(fields)
+        except LocalProtocolError:  # `packed` raises it again, when the call is counted and traced
+            return call
+        call.fields = None
     return call
 
 
