@@ -18,7 +18,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from swimring.codec import MAX_DEPTH, decode, encode
+from swimring.codec import MAX_DEPTH, cbor, decode, decode_first, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from tests.support.suite.parameter_ids import parameter_id
 
@@ -210,6 +210,8 @@ def test_a_value_that_holds_itself_is_refused() -> None:
         pytest.param(b"\x82\x01\xf7", id="undefined in an array"),
         pytest.param(b"\xa1\x61a\x81\xf7", id="undefined in a map"),
         pytest.param(b"\x81\x81\xf8\xff", id="simple value 255, deep"),
+        pytest.param(b"\xa1\x41a\x81\xe0", id="a simple value under a key of bytes"),
+        pytest.param(b"\xd9\x01\x02\x81\xf7", id="undefined in a set"),
         pytest.param(b"\xc1\xf7", id="undefined as a date"),
         pytest.param(b"\xa1\x01\x02", id="integer key"),
         pytest.param(b"\xa1\xf5\x02", id="boolean key"),
@@ -278,6 +280,19 @@ def test_only_the_listed_tags_are_read() -> None:
 def test_text_that_contains_the_bytes_of_unassigned_values_passes(text: str) -> None:
     value = {"text": text, "bytes": bytes(range(256)), "number": 0xF7F7}
     assert decode(encode(value)) == value
+
+
+@pytest.mark.parametrize("read", [decode, decode_first])
+def test_a_ctrl_c_in_a_hook_leaves_as_itself(monkeypatch, read):
+    interruptions = [KeyboardInterrupt()]
+
+    def interrupt_once(_payload, _is_immutable):
+        if interruptions:
+            raise interruptions.pop()
+
+    monkeypatch.setitem(cbor._SEMANTIC_DECODERS, 4, interrupt_once)
+    with pytest.raises(KeyboardInterrupt):
+        read(encode({"lines": [{"price": Decimal("1.5")}]}))
 
 
 def test_decimals_keep_their_digits_whatever_the_context() -> None:
