@@ -43,14 +43,14 @@ def copy_result(result: Any, *, as_received: bool) -> Any:
     """Return a copy of a result. With ``as_received`` it has the types that a caller gets, if it can be encoded."""
     if type(result) in SCALARS:
         return result
+    if type(result) is list and SCALARS.issuperset(map(type, result)):
+        return result.copy()
     if as_received:
         with suppress(ProtocolError):  # middleware may yet convert it. If not, it fails again when it is sent
             return round_trip(result)
     if isinstance(result, Reply):
         value = copy_result(result.value, as_received=False)
         return Reply(value, result.sources, opened=result.streams, run_stream=result.run_stream)
-    if type(result) is list and SCALARS.issuperset(map(type, result)):
-        return result.copy()
     # `marshal` is four times as quick as a `_Copier`, and also keeps a dict one dict that stands in two places.
     with suppress(ValueError):  # it refuses most other classes, but turns any buffer into bytes
         raw = marshal.dumps(result)
