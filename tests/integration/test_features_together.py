@@ -158,7 +158,7 @@ def moved(ways, postgres, tmp_path_factory):
         checked = json.loads(command("state", "check", PROGRAM, *source, "--json"))
         assert checked["checked"] >= count / 2 > len(CASES) / 2
     with two_nodes("moved", postgres.url(postgres.new_database())) as others:
-        command("state", "import", file, "--replace", "--join", others.address)
+        command("state", "import", file, "--join", others.address)
         try:
             story.each("after the import", lambda key: key.check(others))
             story.each("a write after the import", lambda key: key.put(others, "client"))
