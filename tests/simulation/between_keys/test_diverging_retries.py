@@ -162,6 +162,26 @@ async def test_a_correct_retry_is_not_refused(cluster, caplog, kind, form):
     assert (sorted(await shop.debits()), shop.is_done, logged(caplog, "once.diverged")) == ([1, 2], True, [])
 
 
+@KINDS
+@pytest.mark.parametrize("first", ["look", "debit"])
+async def test_a_retry_may_leave_out_the_call_by_which_an_error_was_mended(cluster, caplog, kind, first):
+    async def work(node, attempt):
+        shop.refusals = int(attempt == 1)
+        try:
+            await node.call(shop.debit, "ada", 2 if first == "debit" else 0)
+        except HandlerFailed:
+            await node.call(shop.debit, "ada", 1)  # as to create what is missing
+            if first == "debit":
+                await node.call(shop.debit, "ada", 2)
+        if first == "look":
+            await node.call(shop.debit, "ada", 2)
+        assert attempt > 1
+
+    shop = Shop(kind, work)
+    await shop.begin(cluster)
+    assert (await shop.debits(), shop.is_done, logged(caplog, "once.diverged")) == ([1, 2], True, [])
+
+
 # ---------------------------------------------------------------------------------------------------------- named calls
 
 
