@@ -90,6 +90,11 @@ class Senders:
         if after is not None and (outbox := self._outboxes.get(after.state_key)) is not None:
             outbox.wake()
 
+    def on_resumed(self) -> None:
+        """Begin the calls that have become due during a pause of the reminders, beside those that still run."""
+        for outbox in self._outboxes.values():
+            outbox.wake()
+
     def on_heartbeat(self) -> None:
         """Wake `run` if it has overslept: Trio's clock stands still while the machine sleeps."""
         if self.schedule.next_time <= self._context.boot_time():

@@ -28,15 +28,17 @@ class Post:
         self.senders = senders = app.own_keys(int, sends=True, **options or {"durable": True})
         entries = walls.own_keys(list[int], durable=True)
         self.failing, self.hanging, self.begun, self.reminded = set(), set(), [], []
+        self.ignored = set()
 
         @walls.on("add", once=True)
         async def add(request: Request, value: int) -> None:
             self.begun.append(request.key)
-            if request.key in self.hanging:
+            if self.hanging & {request.key, value}:
                 await trio.sleep_forever()
             if request.key in self.failing:
                 raise ValueError("the wall is full")
-            entries.of(request).state.append(value)
+            if value not in self.ignored:
+                entries.of(request).state.append(value)
 
         @walls.on("show", idempotent=True)
         async def show(request: Request) -> list[int]:
@@ -98,6 +100,23 @@ async def test_a_call_is_made_only_after_the_commit_of_its_turn(cluster, place, 
 
     await post.run(action, kind)
     assert (await post.wall("bob"), await post.node.call(post.read, "ada")) == ([1], 7)
+
+
+@pytest.mark.parametrize("end", ["raises", "is cancelled"])
+async def test_a_plain_handler_that_fails_sends_only_if_its_change_stays(cluster, end):
+    post = await Post().begin(cluster, 2)
+
+    async def action(own):
+        own.state += 1
+        await own.send(post.add, "bob", 1)
+        await trio.sleep(10 if end == "is cancelled" else 0)
+        raise ValueError
+
+    with suppress(ValueError, CallError), trio.move_on_after(5):
+        await post.run(action, "plain")
+    await trio.sleep(1)
+    cluster.owner_of("ada", service=post.app).crash()
+    assert len(await post.wall("bob", after=60)) == await post.node.call(post.read, "ada")
 
 
 async def test_a_transaction_that_raises_sends_nothing(cluster):
@@ -191,6 +210,33 @@ async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(
     cluster.owner_of("ada", service=post.app).crash()
     assert await post.wall("bob", after=60) == list(range(300))
     assert len(rounds) < 100
+
+
+async def test_a_call_that_changed_nothing_does_not_run_again_behind_a_later_one(cluster):
+    post = await Post().begin(cluster, 2)
+    post.ignored.add(1)
+    post.hanging.add(3)
+    await post.send(*[("bob", value) for value in range(1, 41)])  # so many that the first three share a commit
+    await trio.sleep(100)
+    post.ignored.clear()
+    post.hanging.clear()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(post.node.call, post.add, "bob", 0)  # it makes the receiver forget its old answers
+        cluster.owner_of("ada", service=post.app).crash()
+    assert await post.wall("bob", after=100) == [2, 0, *range(3, 41)]
+
+
+async def test_a_hung_receiver_holds_back_no_call_that_was_sent_during_a_pause(cluster):
+    post = await Post().begin(cluster)
+    post.hanging.add("eve")
+    await post.send(("eve", 0))
+    await trio.sleep(1)
+    ownership = cluster.owner_of("ada", service=post.app).node._wiring.drainer.ownership
+    ownership.set_reminders_paused(is_paused=True)
+    await post.send(("bob", 1))
+    assert await post.wall("bob") == []
+    ownership.set_reminders_paused(is_paused=False)
+    assert await post.wall("bob") == [1]
 
 
 async def test_an_operator_sees_the_oldest_call_with_its_error_and_drops_it(cluster):
@@ -355,6 +401,17 @@ async def test_a_deletion_drops_messages_only_if_it_says_so(cluster):
     assert await store.delete(node, "home", drop_messages=True)
     await trio.sleep(30)
     assert indexed == []
+
+
+async def test_a_deletion_by_another_caller_does_not_drop_the_running_message(cluster):
+    store, write, indexed = indexed_pages()
+    node = await start(cluster, 1, store)
+    await node.call(write, "home", ["slow"])
+    await trio.sleep(0.5)
+    with pytest.raises(CallError, match="drop_messages=True"):
+        await store.delete(node, "home")
+    await trio.sleep(30)
+    assert (indexed, await store.delete(node, "home")) == (["slow"], True)
 
 
 async def test_a_reminder_without_an_id_does_not_replace_other_data(cluster):
