@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from swimring._internal.log_throttle import LogThrottle
 from swimring.service.keys.isolation import AssignmentCheck
 
 if TYPE_CHECKING:
@@ -15,8 +14,6 @@ if TYPE_CHECKING:
     from swimring.service import NodeView
 
     from .key_turns import TurnTable
-
-_LOG_EVERY: Final = 60.0
 
 
 class KeyContext:
@@ -30,4 +27,3 @@ class KeyContext:
         """Marks the current context as code of a service, and returns the node for it."""
         self.assignment_check: Final = AssignmentCheck() if context.finds_mistakes else None
         """Logs a field of the state that a handler assigns to ``own``."""
-        self.reminder_warnings: Final = LogThrottle(_LOG_EVERY)

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from swimring import CallError
 from swimring.ownership.working_state.memento import Memento
 from swimring.service import builtin_api
 from tests.support.state.games import CANCELLED, ORDERLY, Game, Score, add_one, fail, nothing, save_one, taking
@@ -50,24 +51,18 @@ async def remind(request):
     await request.own.remind("ring", after=10)
 
 
-async def test_a_reminder_that_a_handler_sets_runs_after_the_key_has_closed(game, caplog):
+async def test_a_reminder_that_a_handler_sets_runs_after_the_key_has_closed(game):
     await game.start(idle=2)
     await game.run(remind)
     await trio.sleep(35)
     assert [room.guests for room in game.rooms] == [[], [-1]]
-    assert "due reminder" not in caplog.text
 
 
-async def test_a_setup_that_replaces_its_due_reminder_goes_on_polling_with_one_warning(game, caplog):
+async def test_a_setup_cannot_set_a_reminder(game):
     game.setup = remind
-    await game.start(idle=2)
-    await game.run(nothing)
-    await trio.sleep(5)
-    await game.run(nothing)
-    assert "due reminder" not in caplog.text
-    await trio.sleep(35)
-    assert [room.guests for room in game.rooms] == 5 * [[]]
-    assert caplog.text.count("replaced the due reminder 'ring'") == 1
+    await game.start()
+    with pytest.raises(CallError, match="set it in a handler"):
+        await game.run(nothing)
 
 
 @with_and_without
