@@ -65,12 +65,12 @@ ADVICE_BY_CAUSE: Final[dict[str, Advice]] = {
     ErrorCode.DEADLOCK: Advice(
         "Keys wait for each other",
         "handlers that hold the turns of their keys call each other, and one call was refused to end the deadlock",
-        "let keys call each other in one direction only, give readers `shared=True`, or make the call from a reminder",
+        "let keys call each other in one direction only, give readers `shared=True`, or make the call with `own.send`",
     ),
     ErrorCode.OWN_TURN: Advice(
         "Handlers call back to their own key",
         "the call would deadlock, because its caller holds the turn of that key",
-        "use the state directly, give the called handler `shared=True`, or make the call from a reminder",
+        "use the state directly, give the called handler `shared=True`, or make the call with `own.send`",
     ),
     ErrorCode.LASTING_REFUSAL: Advice(
         "Nodes refuse each other",
