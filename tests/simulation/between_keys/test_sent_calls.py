@@ -376,7 +376,7 @@ def indexed_pages():
         await trio.sleep(1)
         if reminder.data == "close":
             await store.delete(request.node, request.key)
-        elif reminder.data == "slow" and reminder.attempt < 3:
+        elif reminder.data == "bad" or (reminder.data == "slow" and reminder.attempt < 3):
             raise ConnectionError
         indexed.append(reminder.data)
 
@@ -389,6 +389,15 @@ async def test_messages_keep_their_order_after_a_failure_and_one_may_delete_its_
     await node.call(write, "home", ["slow", "quick", "close", "close"])
     await trio.sleep(30)
     assert (indexed, await store.get(node, "home")) == (["slow", "quick", "close"], None)
+
+
+async def test_messages_that_a_failing_one_holds_back_are_logged(cluster, caplog):
+    store, write, indexed = indexed_pages()
+    node = await start(cluster, 1, store)
+    await node.call(write, "home", ["bad", "quick"])
+    await trio.sleep(60)
+    assert indexed == []
+    assert "--drop index --id" in logged(caplog, "reminder.holding")[0]
 
 
 async def test_a_deletion_drops_messages_only_if_it_says_so(cluster):

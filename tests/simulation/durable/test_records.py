@@ -1,5 +1,6 @@
 """Records are saved, handed off, undone and ended together with the state of their key."""
 
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, make_dataclass, replace
 from typing import NamedTuple
 
@@ -708,3 +709,30 @@ def test_an_unreadable_record_is_named_and_pages_and_followers_go_on_behind_it()
         assert await chats.run(node, "k", read, "shared") == "c"
 
     simulate(scenario)
+
+
+async def test_the_follower_of_a_key_without_records_ends_with_its_deletion(cluster):
+    app = Service("chats")
+    chats = app.own_keys(str, durable=True)
+    messages = chats.records("messages", str)
+
+    @app.on("begin", once=True)
+    async def begin(request: Request) -> None:
+        chats.of(request).state = "ada"
+
+    @app.on("end", once=True)
+    async def end(request: Request) -> None:
+        await chats.of(request).delete()
+
+    @app.on("watch", idempotent=True, shared=True)
+    async def watch(request: Request) -> AsyncIterator[Record[str]]:
+        async for record in messages.of(request).follow():
+            yield record
+
+    [machine] = await cluster.start(1, app)
+    await machine.node.call(begin, "tea")
+    with trio.fail_after(10):
+        async with machine.node.follow(watch, "tea") as records:
+            await trio.sleep(1)
+            await machine.node.call(end, "tea")
+            assert [record async for record in records] == []
