@@ -5,6 +5,9 @@ acquired it. A turn belongs to a call, and any task of its handler may end it, b
 
 A handler that streams its key's changes gives its turn back and goes on running. It can then take further turns, each
 for one block of ``async with own.turn()``.
+
+All tasks of a handler share its turn, but their blocks have to exclude each other. So each turn has an *inner* lock of
+the same kind for the blocks in it, and that has one for the blocks in these.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
 
 NO_TURN: Final = 0
 """The number of no turn."""
+BLOCK: Final = "turn()"
+"""The name under which a block of ``own.turn()`` holds a turn of its own."""
 _PASSED_ON: Final = -1
 """In place of a number between the end of a turn and the moment when the next task runs."""
 SLOW_TURN: Final = 2.0
@@ -37,6 +42,7 @@ _OF_HANDLER: Final = (
     "Give shared=True to the waiting handlers that only read. A handler that stays open, as a Channel does, needs "
     "shared=True itself, or own_keys(one_at_a_time=False) and no once=True. Then it waits outside of own.turn()"
 )
+_OF_BLOCK: Final = "Wait, and yield items of a generator, outside of the block of own.turn()"
 _OF_REMINDER: Final = (
     "A reminder has the turn of its key while it waits: give shared=True to one that only calls others, or let it call "
     "own.changes() and write in own.turn(). One of swimring's own, such as the start of a run, waits for another "
@@ -64,6 +70,7 @@ class Turns:
     _proof: OverloadProof | None = None
     """Made on demand by `proof`."""
     _commits_ended: trio.Event | None = None
+    _inner: Turns | None = None
 
     def __init__(self, next_number: Callable[[], int]) -> None:
         """Start without a turn. ``next_number`` returns a number that no other turn of the cluster has."""
@@ -90,6 +97,11 @@ class Turns:
         self._proof = self._proof or OverloadProof()
         return self._proof
 
+    def inner(self, held: tuple[int, ...]) -> Turns:
+        """Return the lock for a further block in the current turn, of code in blocks with the inner turns ``held``."""
+        self._inner = self._inner or Turns(self._next_number)
+        return self._inner.inner(held) if self._inner.number in held else self._inner
+
     async def take(self, holder: str = "") -> int:
         """Wait for a turn and return its number, or `NO_TURN` if the queue was dismissed. `end` has to follow."""
         if self.number != NO_TURN:
@@ -101,6 +113,7 @@ class Turns:
                 return NO_TURN
             self._next = None
         self.blocks = 0
+        self._inner = None
         self._is_given_back = False
         return self.begin(holder)
 
@@ -201,7 +214,8 @@ class TurnWatch:
     def _report(self, turns: Turns, service: str, key: Key, seconds: float) -> None:
         if self._warnings.admit(trio.current_time(), (service, turns.holder)):
             text = "%s:%s has kept other calls of key %r waiting for %.0f s. %s"
-            advice = _OF_REMINDER if turns.holder.startswith(REMINDER_COMMAND) else _OF_HANDLER
+            advice = _OF_BLOCK if turns.holder == BLOCK else _OF_HANDLER
+            advice = _OF_REMINDER if turns.holder.startswith(REMINDER_COMMAND) else advice
             words = shell_words(service, key)
             advice += f". `swimring calls {words}` shows its line. To end it: swimring state restart {words}"
             _log.warning(text, service, turns.holder, key, seconds, advice, extra={"event": "turn.slow"})
