@@ -182,12 +182,13 @@ async def test_too_much_for_a_key_is_a_413_that_names_the_limit(network):
         return found["status"], found["maybe_executed"], found["detail"].rpartition("at most ")[2]
 
     long = "x" * 300_000
+    too_large = "524288 are stored: keep what grows in records(), or spread it over more keys"
     async with served(network, notes, KeyValue("texts", str, replicas=1)) as web:
-        assert await refusal("texts/put?key=k", {"value": 2 * long}) == (413, False, "524288 are stored")
+        assert await refusal("texts/put?key=k", {"value": 2 * long}) == (413, False, too_large)
         assert (await web.post("/api/notes/add?key=k", {"line": long})).json == 1
-        assert await refusal("notes/add?key=k", {"line": long}) == (413, False, "524288 are stored")
+        assert await refusal("notes/add?key=k", {"line": long}) == (413, False, too_large)
         assert (await web.post("/api/notes/add?key=k", {"line": "short"})).json == 2
-        assert await refusal("notes/add_twice?key=l", {"line": long}) == (413, True, "524288 are stored")
+        assert await refusal("notes/add_twice?key=l", {"line": long}) == (413, True, too_large)
         assert await refusal("notes/remind?key=m", {"count": 1001}) == (413, False, "1000")
         assert (await refusal("notes/pretend?key=m", {}))[:2] == (500, True)
 
