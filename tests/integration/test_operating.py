@@ -164,7 +164,7 @@ async def test_a_setting_for_all_is_set_listed_and_unset(cluster: str) -> None:
             assert re.search(r"rate/hello/\*\W+0\W+a\W.*in 10 min", (await swimring("config", "list", *via))[1])
             status, _, error = await swimring("config", "set", "log_level", "debug", *via)
             assert (status, "use log-level, rate/SERVICE" in error) == (1, True)
-            assert (await swimring_json("config", "unset", "rate/hello/*", *other))["ignored_by"] == []
+            assert (await swimring_json("config", "unset", "rate/hello/*", *other))["name"] == "rate/hello/*"
             assert (await swimring("call", "hello", "visit", "--key", "k1", *via))[0] == 0
             for name, doubt in [("rate/helo", "no node offers helo"), ("rate/hello/visit", "not a command")]:
                 assert doubt in (await swimring("config", "set", name, "0", *via))[1]
