@@ -15,6 +15,7 @@ import uvicorn
 from wsproto.events import Message, Ping, Pong
 
 from swimring.asgi.server import web_server
+from swimring.net import SystemHost
 from swimring.rpc import TRIO
 from tests.support.web.websocket_client import Refused, upgrade
 from tests.support.web.websocket_routes import LARGE, seen, web
@@ -49,7 +50,7 @@ class Server:
 
     async def _run_http(self, bound):
         options = web_server.WebOptions(**given(websocket_max_size=self.max_size, websocket_timeout=self.timeout))
-        async with web_server.open_web_server(web, bound, SimpleNamespace(event_loop=TRIO), options):
+        async with web_server.open_web_server(web, bound, SimpleNamespace(host=SystemHost(), event_loop=TRIO), options):
             await self.leaves.wait()
 
     async def _run_uvicorn(self, bound):
