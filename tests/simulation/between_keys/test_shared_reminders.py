@@ -280,3 +280,25 @@ async def test_a_reminder_has_its_turn_before_it_reads_its_state(cluster):
     await node.call(hold, "ada")
     await trio.sleep(0.5)
     assert await node.call(pay, "ada") == "expired"
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_it_sets_itself_anew_with_other_data_through_a_handler(cluster, once):
+    app = Service("export")
+    keys = app.own_keys(int, durable=True)
+    pages = []
+
+    @keys.on_reminder("fetch", shared=True)
+    async def fetch(request: Request, reminder: Reminder[int]) -> None:
+        pages.append(reminder.data)
+        if reminder.data < 3:
+            await request.node.call(plan, "a", reminder.data + 1)
+
+    @app.on("plan", once=once)
+    async def plan(request: Request, page: int) -> None:
+        await keys.of(request).remind("fetch", data=page, after=1)
+
+    node = await start(cluster, 1, app)
+    await node.call(plan, "a", 1)
+    await trio.sleep(30)
+    assert pages == [1, 2, 3]
