@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-from swimring.identity import AttemptCallId, CallId, TwofoldCallId
+from swimring.identity import AttemptCallId, CallId, RenamedCallId, TwofoldCallId
 from swimring.mux import CallHeader, header_allowance
 from swimring.mux.call_header import encode_offer, split_request
 
@@ -154,7 +154,7 @@ LATER = st.lists(
 @pytest.mark.slow
 def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
     def message(parent, age):
-        call_id = [b"c" * 8, 2, 1, age, True, b"m" * 8, b"p" * 8, *of_id]
+        call_id = [b"c" * 8, 2, 1, age, False, b"m" * 8, b"p" * 8, False, True, *of_id]
         return with_extension([[], parent, 0, None, [], call_id, *items], flags=flags << 5)
 
     header, _ = split_request(message(None, 1000))
@@ -174,7 +174,7 @@ def test_the_input_note_is_the_seventh_item():
     assert split_request(header.to_bytes())[0] == header
 
 
-@pytest.mark.parametrize("kind", [CallId, TwofoldCallId, AttemptCallId])
+@pytest.mark.parametrize("kind", [CallId, TwofoldCallId, AttemptCallId, RenamedCallId])
 @pytest.mark.parametrize("age", [None, 1.5])
 @pytest.mark.parametrize("traceparent", [None, TRACED, f"{TRACED} a=b"])
 def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):

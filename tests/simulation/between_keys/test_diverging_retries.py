@@ -8,7 +8,8 @@ import trio
 
 from swimring import CallError, HandlerFailed, Reminder, Request, RetryDiverged, Service, retries_may_differ
 from swimring.calls import OutgoingCall, hash_of_meaning
-from swimring.recipes import KeyValue, Step, Topics, WorkflowRun, Workflows
+from swimring.node import settings
+from swimring.recipes import KeyValue, SortedSets, Step, Topics, WorkflowRun, Workflows
 from swimring.service import builtin_api
 from swimring.service.handlers.endpoint import meaning_of
 from tests.support.state.between_keys import logged, start
@@ -262,6 +263,42 @@ async def test_one_idempotency_key_serves_two_topics_of_a_partition(cluster):
             async for message in messages:
                 received.append(message.topic)
     assert received == ["order/7/buyer", "order/7/seller"]
+
+
+@pytest.mark.parametrize(
+    ("releases", "is_rolling"), [((15, 16), True), ((16, 15), True), ((16, 16), True), ((15, 16), False)]
+)
+@pytest.mark.parametrize("pause", [0, 600])
+async def test_an_idempotency_key_publishes_once_across_a_roll(cluster, monkeypatch, releases, is_rolling, pause):
+    news = Topics("news", str, durable=True)
+    with monkeypatch.context() as patch:
+        if is_rolling:
+            patch.setattr(settings, "PROTOCOL", 6)  # the level that 0.15 announces
+        node = await start(cluster, 1, news)
+    received = []
+    async with news.subscribe(node, "order") as messages:
+        for release in releases:
+            if release == 15:
+                await news.publish(node.repeated_as("1", compare_fields=False), "order", "paid")
+            else:
+                fields = {"topic": "order", "payload": "paid", "idempotency_key": "1"}
+                await node.request({"ns": "news", "cmd": "send", **fields})
+            await trio.sleep(pause)
+            await news.publish(node, "order", "other")  # after the pause, this turns the answer into a receipt
+        with trio.move_on_after(5):
+            async for message in messages:
+                received.append(message.payload)
+    assert received == ["paid", "other", "other"]
+
+
+async def test_adding_to_a_sorted_set_has_the_id_that_it_has_in_release_0_15(cluster):
+    scores = SortedSets("scores", str, durable=True)
+    node = await start(cluster, 1, scores)
+    as_in_0_15 = {"ns": "scores", "cmd": "add", "key": "game", "scores": [["ada", 1.0]]}
+    await node.repeated_as("join").request(as_in_0_15, once=True)
+    await scores.increment(node, "game", "ada", 5)
+    await scores.add(node.repeated_as("join"), "game", {"ada": 1.0})
+    assert await scores.increment(node, "game", "ada", 0) == 6
 
 
 def test_a_new_field_with_a_factory_leaves_the_meaning_of_a_call_as_it_was():
