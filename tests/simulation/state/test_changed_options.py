@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service, StateMemoryFull
-from swimring.errors import Overloaded
+from swimring.errors import HandlerFailed, Overloaded
 from swimring.testing import open_sim_cluster, run_simulation
 
 HOUR = 3600
@@ -67,6 +67,10 @@ class Program:
         async def plan(request: Request) -> None:
             await accounts.of(request).remind("work", after=5)
 
+        @app.on("pass_on", once=True)
+        async def pass_on(request: Request, to: str, cents: int) -> None:
+            await accounts.of(request).send(put, to, cents)
+
         @accounts.on_reminder("work")
         async def work(request: Request, reminder: Reminder) -> None:
             self.reminding[request.node.name] += 1
@@ -75,6 +79,7 @@ class Program:
             self.reminding[request.node.name] -= 1
 
         self.put, self.get, self.delete, self.wait, self.plan = put, get, delete, wait, plan
+        self.pass_on = pass_on
 
     @property
     def blank(self):
@@ -281,6 +286,19 @@ async def reminders_keep_their_bound(deploys):
     assert deploys.program.most_reminding == deploys.options["reminders_at_once"]
 
 
+async def calls_are_sent_or_refused(deploys):
+    for key in deploys.one_of_each:
+        await deploys.put([key, receiver := f"{key} receiver"])
+        if deploys.options["sends"]:
+            await deploys.call("pass_on", key, receiver, -9)
+            deploys.model[receiver] = -9
+        else:
+            with pytest.raises(HandlerFailed, match="sends=True"):
+                await deploys.call("pass_on", key, receiver, -9)
+        await trio.sleep(5)
+        await deploys.check([receiver])
+
+
 @dataclass
 class Change:
     before: object
@@ -313,6 +331,7 @@ CHANGES = {
     ],
     "find_by": [Change((), ["cents"], searches_find_the_keys, stores=("durable",))],
     "reminders_at_once": [Change(3, 1, reminders_keep_their_bound)],
+    "sends": [Change(False, True, calls_are_sent_or_refused)],
 }
 OPTIONS = [
     name for name, found in inspect.signature(Service.own_keys).parameters.items() if found.kind is found.KEYWORD_ONLY
