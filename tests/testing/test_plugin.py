@@ -569,7 +569,7 @@ prices, copies = app.own_keys(int, durable=True), mirror.own_keys(int, durable=T
 
 @app.on("raise_to", once=True)
 async def raise_to(request: Request, price: int) -> None:
-    await prices.of(request).remind("send", after=0, data=price)
+    await prices.of(request).remind("send", after=0, id=str(price), data=price)  # an id frees it from the order
 
 @prices.on_reminder("send", shared=True)
 async def send(request: Request, reminder: Reminder[int]) -> None:
