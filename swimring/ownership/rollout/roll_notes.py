@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from swimring._internal.key_lines import to_key
-from swimring._internal.upkeep import Upkeep
 from swimring.errors import ConfigError, StorageError
 from swimring.identity import Fence
 from swimring.ownership.durable.announcement import Announcement, checksum_of
@@ -78,7 +77,7 @@ async def keep_notes(
                 any_age = Ended(deleted_for=-math.inf, unused_for=-math.inf)
                 await client.run("purge", 0, partial(storage.purge, list(map(_key_of, ended)), any_age))
             noted = set(differing)
-        with Upkeep(catches_up=True), trio.move_on_after(_RENEW_INTERVAL if noted else math.inf):
+        with trio.move_on_after(_RENEW_INTERVAL if noted else math.inf):
             await rollout.differing_changed.wait()
 
 
