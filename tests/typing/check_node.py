@@ -192,7 +192,7 @@ async def track(node: swimring.Node) -> None:
     async with node.track("k", replicas=2, service="kv") as moves:
         async for move in moves:
             match move:
-                case swimring.Moved(to=owner, reason=reason):
+                case swimring.OwnerChanged(to=owner, reason=reason):
                     assert_type(owner, Member | None)
                     assert_type(reason, Literal["joined", "rebalanced", "cordoned", "left", "closed"])
                 case swimring.ReplicaChanged(new=new, old=old):

@@ -62,6 +62,8 @@ def test_a_reminder_comes_back_with_all_its_fields_but_its_trace(due):
         began=1_700_000_000.5,
         notes=b"\xff",
         has_changed=True,
+        line=2,
+        error="the bank is down",
     )
     left_out = [one.name for one in fields(reminder) if getattr(reminder, one.name) == one.default]
     assert left_out == ["origin", "moment"]  # a file has the moment as ``due``: see test_reminder_moments.py

@@ -162,7 +162,7 @@ async def test_a_later_attempt_is_refused_until_the_rows_are_deleted_or_accepted
     assert bool(await new.kept(await finish_deploy(cluster, machine, new), KEYS)) != deletes
 
 
-@pytest.mark.parametrize("changed", [[(re.compile("^s"), {})], [(is_session, {}), (re.compile("^s"), {})]], ids=str)
+@pytest.mark.parametrize("changed", [[(re.compile("^s"), {})], [(is_session, {}), (re.compile("^s"), {})]])
 async def test_rows_that_the_members_keep_under_another_pattern_stop_no_second_attempt(cluster, changed):
     old, new = Program((is_session, {})), Program(*changed)
     machine = await take_a_canary_back(cluster, old, new, seconds=2 * HOUR)
