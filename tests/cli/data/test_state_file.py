@@ -62,7 +62,7 @@ def test_a_reminder_comes_back_with_all_its_fields_but_its_trace(due):
         began=1_700_000_000.5,
         notes=b"\xff",
         has_changed=True,
-        line=2,
+        line="ada",
         error="the bank is down",
     )
     left_out = [one.name for one in fields(reminder) if getattr(reminder, one.name) == one.default]
