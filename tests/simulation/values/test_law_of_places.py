@@ -27,7 +27,9 @@ ALONE, MODEL, JSON = ["alone"], ["model"], ["json"]
 _ZONED = ["zoned datetime", "repeated hour", "skipped hour", "several zones", "zones in a map", "zones in a set"]
 
 DIFFERENT = {
-    "In a state, an instance of an undeclared subclass": [(["subclass that equals its base"], HOLDERS, PLACES)],
+    "In a state, an instance of an undeclared subclass": [
+        (["subclass that equals its base"], HOLDERS, ["argument", "result", "json"])
+    ],
     "keeps its `ZoneInfo` only if it is a field of a class": [
         ([*_ZONED, "zone in a named tuple"], ALONE, ["result", "step"])
     ],
@@ -46,6 +48,7 @@ DIFFERENT = {
 }
 """The kinds, holders and places of the cells that break the law, by the words with which the reference states them."""
 REFUSED = [
+    (["subclass that equals its base"], HOLDERS, ["state", "replica", "step"]),
     (["key in the repeated hour", "set in a Collection"], HOLDERS, PLACES),
     (["tuple in a bare set", "nested tuples in a set", "tuple in a member"], HOLDERS, ["argument", "json"]),
     (["untagged union with defaults"], MODEL, ["argument"]),
