@@ -2,7 +2,9 @@
 
 import random
 from dataclasses import astuple, replace
+from typing import Annotated
 
+import pydantic
 import pytest
 
 from swimring import ConfigError, KeepUnknown, Stored
@@ -32,6 +34,15 @@ def test_a_program_may_combine_and_replace_the_keywords_of_a_form():
     own = Form(stored=True)
     assert (own.stored, own.complete, own.use.warns_of_renamed, own.use.has_versions) == (True, False, True, True)
     assert compile_validator(list[int], form=own).load([1]) == [1]
+
+
+def test_a_form_whose_reader_takes_no_notes_writes_none_of_set_fields():
+    class Patch(pydantic.BaseModel):
+        price: Annotated[int, pydantic.AfterValidator(lambda price: 2 * price)]  # so the writer reads its map back
+        phone: str | None = None
+
+    validator = compile_validator(Patch, form=form_of("complete stored trusted web"))
+    assert validator.dump(Patch(price=1, phone=None)) == validator.dump(Patch(price=1))
 
 
 def contents(value):
