@@ -96,6 +96,7 @@ async def test_a_task_waits_for_the_creation_of_its_key(game, has_remedy):
 
     game.tasks = [work]
     await game.start(auto_create=False)
+    await game.run(nothing)  # if the creating call opened the key, it would race with the task for the first turn
     await game.run(create, "transact")
     await trio.sleep(1)
     assert await game.call() == int(has_remedy)
