@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from swimring import ConfigError, LocalProtocolError, Serializer
+from tests.compatibility.drawn_classes import without_set_notes
+from tests.compatibility.drawn_writes import without_class_notes
 from tests.support.suite.installed_libraries import needs
 from tests.support.values.library_survey import is_same, public_types, values_of
 
@@ -34,7 +36,10 @@ REFUSED = {
 }
 """The types that are refused, or some of whose values are, with words of the error."""
 RELEASED = Path(__file__).parent / "samples" / "digests-0.8.json"
-"""The digest of what release 0.8 writes for each drawn value that it accepts, unless a default differs at each draw."""
+"""The digest of what release 0.8 writes for each drawn value that it accepts, unless a default differs at each draw.
+
+That release notes neither set fields nor classes, so the comparison leaves those notes out.
+"""
 
 
 @pytest.mark.parametrize("module", [pytest.param(one, marks=needs(one.partition(".")[0])) for one in VALUES_BACK])
@@ -51,7 +56,7 @@ def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module
                 refusals.append((name, str(error)))
             else:
                 assert is_same(value, serializer.load(raw)), name
-                digests[f"{name} {index}"] = sha256(raw).hexdigest()[:8]
+                digests[f"{name} {index}"] = sha256(without_class_notes(without_set_notes(raw))).hexdigest()[:8]
     assert [(name, text) for name, text in refusals if name not in REFUSED or REFUSED[name] not in text] == []
     assert len(digests) >= VALUES_BACK[module]
     released = json.loads(RELEASED.read_text())[module]
