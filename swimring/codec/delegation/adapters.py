@@ -36,7 +36,8 @@ class EagerSchema:
         self.aliases: Final[defaultdict[type | None, dict[str, str]]] = defaultdict(dict)
         """For each class, the fields by their other names."""
         self.has_iterables = False
-        self.has_typed_dicts = False
+        self.typed_dicts: Final[list[tuple[set[str], set[str]]]] = []
+        """For each TypedDict, its required keys and all its keys."""
         self.imports = False
         """Whether it has an ``ImportString``, which imports the module that a value names."""
         self._by_reference: Final[dict[str, Any]] = {}
@@ -69,7 +70,8 @@ class EagerSchema:
             self.imports = True
         match part["type"]:
             case "typed-dict":
-                self.has_typed_dicts = True
+                required = {name for name, field in part["fields"].items() if field.get("required", True)}
+                self.typed_dicts.append((required, set(part["fields"])))
             case "generator":
                 self.has_iterables = True
             case "function-after" if "ref" not in part:  # with a reference it is a validator of the class itself

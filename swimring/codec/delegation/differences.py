@@ -24,7 +24,7 @@ from typing import Any, Final
 import pydantic
 
 from swimring.codec.values.drafts import Check, Draft, current_checks
-from swimring.codec.values.unknown_fields import ExtendedDict
+from swimring.codec.values.unknown_fields import ExtendedDict, attached_unknown
 from swimring.codec.values.validator import DECLARE_A_UNION, ShapeError, Violation, differs, distinct_names
 
 from .layouts import SCALARS, Layout, layout_of
@@ -86,6 +86,8 @@ def compare(value: Any, back: Any, narrowed: Collection[type]) -> None:
     elif isinstance(value, (dict, Mapping)):
         if not isinstance(back, dict if kind is ExtendedDict else kind):
             raise _difference(value, back)
+        if unknown := attached_unknown(value):  # they are written with the dict, and a reader may put them into it
+            back = {name: item for name, item in back.items() if name in value or name not in unknown}
         _compare_entries(value, back, narrowed)
     elif differs(value, back) and not _are_nan(value, back):
         raise _difference(value, back)

@@ -31,6 +31,7 @@ from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from swimring.codec import ClassType, struct_type
+from swimring.codec.values.unknown_fields import HoldingSet
 from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -140,7 +141,7 @@ def layout_of(kind: type) -> Layout | None:
     if isinstance(described, ClassType):
         names = [field.name for field in described.fields if not field.hidden]
         return Layout(frozenset([*names, *_PYDANTIC_PARTS]), _slots_of(kind))
-    if issubclass(kind, _CONTAINERS) and kind not in _CONTAINERS:
+    if issubclass(kind, _CONTAINERS) and kind not in (*_CONTAINERS, HoldingSet):
         return Layout(frozenset(), _slots_of(kind))
     return None
 

@@ -3,12 +3,13 @@
 import hashlib
 import threading
 from dataclasses import dataclass, field, make_dataclass, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, NotRequired
 from uuid import UUID, uuid4
 
 import pytest
 import trio
 from pydantic import AfterValidator, RootModel, create_model
+from typing_extensions import TypedDict
 
 from swimring import CallNext, InvalidRequest, Request, Service, Stored
 from swimring.recipes import Cache, KeyValue, Step, WorkflowRun, Workflows
@@ -230,3 +231,39 @@ async def test_a_random_default_of_a_new_field_is_saved_before_a_read_answers_wi
     await one.restart()
     assert await one.node.call(show, "k") == first
     assert "field.drawn" not in [getattr(record, "event", "") for record in caplog.records]
+
+
+@pytest.mark.parametrize("place", ["memory", "durable", "record"])
+async def test_an_old_node_that_copies_a_model_keeps_the_new_key_of_its_typed_dicts(cluster, place):
+    def program(**new_keys):
+        line = TypedDict("Line", {"item": str, **new_keys})
+        cart = create_model("Cart", lines=(list[line], []), shelves=(dict[tuple[int, int], line], {}), views=(int, 0))
+        app = Service("carts")
+        carts = app.own_keys(cart, durable=place != "memory")
+        records = carts.records("saved", cart) if place == "record" else None
+
+        @app.on("view", once=place != "memory")
+        async def view(request: Request, add: dict[str, Any] | None = None) -> str:
+            own = carts.of(request)
+            held = (records and await records.of(request).get(1)) or own.state
+            held = (
+                cart(lines=[add], shelves={(1, 2): add}) if add else held.model_copy(update={"views": held.views + 1})
+            )
+            if records:
+                records.of(request).put(1, held)
+            else:
+                own.state = held
+            return str([*held.lines, *held.shelves.values()])
+
+        return app, view
+
+    new, old, line = program(discount=NotRequired[int]), program(), {"item": "tea", "discount": 20}
+    [last] = await cluster.start(1, new[0])
+    await last.node.call(new[1], "k", line)
+    for (app, view), seen in (old, {"item": "tea"}), (new, line):
+        [one] = await cluster.start(1, app)
+        await cluster.settled()
+        await last.drain()
+        last = one
+        for _ in range(2):
+            assert await one.node.call(view, "k") == str([seen, seen])
