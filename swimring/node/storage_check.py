@@ -5,8 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import trio
+
 from swimring.errors import StorageError
 from swimring.ownership import durable_keys_of
+from swimring.ownership.durable.expiry_watermarks import ExpiryWatermarks
+from swimring.ownership.expiry.lost_watermarks import check_lost_watermarks
 from swimring.storage.location import existing_storage
 
 from .exception_groups import unwrap_single_error
@@ -30,6 +34,8 @@ async def check_storage(settings: Settings) -> str | None:
         with unwrap_single_error():
             async with existing_storage(settings.storage, cluster=settings.cluster) as storage:
                 await check_rows(storage, settings, durable)
+                watermarks = await ExpiryWatermarks.read(storage, trio.current_time)
+                await check_lost_watermarks(storage, watermarks, durable, now=trio.current_time())
                 await check_stored_fields(storage, settings)
     except StorageError as error:
         return str(error)

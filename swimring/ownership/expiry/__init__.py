@@ -2,6 +2,7 @@
 
 `KeyExpiry` drops unused copies in memory, and `TombstoneCollector` the marks of deleted ones. `clean_up.py` deletes the
 rows and records that have ended. `ForgottenFences` keeps the next fence of such a key above its last one.
+`lost_watermarks.py` refuses a start at which expired keys would return.
 """
 
 __all__: list[str] = []

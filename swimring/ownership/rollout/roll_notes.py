@@ -104,15 +104,16 @@ async def check_earlier_roll(
     is_recent = note.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
     if not is_recent and await _has_abandoned_row(storage, owned, durable_there):
         found = f"rows of {owned.limits.name} remain from a deploy that was taken back {note.age / 60:.0f} minutes ago"
-        remedy = f"Delete them as for a retired service or, to keep them, run: {_deletion_of(note, storage)}"
+        remedy = f"Delete them as for a retired service or, to keep them, run: {deletion_of(note, storage)}"
         raise ConfigError("storage", storage.name, f"{found}, and would bring deleted keys back. {remedy}")
 
 
-def _deletion_of(note: Row, storage: Storage) -> str:
-    """Return the statement that deletes a note, and none of another cluster or deploy."""
+def deletion_of(note: Row, storage: Storage) -> str:
+    """Return the statement that deletes a row of swimring's own, and none of another cluster or deploy."""
+    owner = note.fence.owner
     if is_mongodb(storage.name):
-        return f"db.swimring_states.deleteMany({json.dumps({'owner': _FENCE.owner, 'sequence': note.sequence})})"
-    return f"DELETE FROM swimring_states WHERE owner = '{_FENCE.owner}' AND sequence = {note.sequence}"  # noqa: S608 - no input
+        return f"db.swimring_states.deleteMany({json.dumps({'owner': owner, 'sequence': note.sequence})})"
+    return f"DELETE FROM swimring_states WHERE owner = '{owner}' AND sequence = {note.sequence}"  # noqa: S608 - no input
 
 
 def _keeps_tombstones(member: Member, *, since: float) -> bool:

@@ -5,10 +5,8 @@ import re
 import pytest
 import trio
 
-from swimring import ConfigError, Fence, Request, Service
+from swimring import ConfigError, Request, Service
 from swimring._internal.nested_errors import single_error
-from swimring.codec import encode
-from swimring.storage import Save
 
 HOUR, WEEK = 3600, 7 * 86_400
 
@@ -56,7 +54,7 @@ def lasting(keys, seconds):
 @pytest.mark.parametrize("durable", [(True, True), (True, False), (False, True)])
 def test_predicates_of_one_name_are_refused_beside_durable_keys(durable):
     options = [{"durable": each} for each in durable]
-    with pytest.raises(ConfigError, match="a function with a name of its own"):
+    with pytest.raises(ConfigError, match="a function with its own __qualname__"):
         Program(*zip([lambda key: key < "t", lambda key: key >= "t"], options, strict=True))
     Program(*zip([is_session, is_token], options, strict=True))
 
@@ -85,34 +83,6 @@ async def test_a_watermark_outlasts_new_declarations_and_covers_no_further_keys(
     await machine.drain()
     [machine] = await cluster.start(1, new.app)
     assert await new.kept(machine, "st") == kept
-
-
-@pytest.mark.parametrize(
-    ("name", "predicates", "lifetime", "kept"),
-    [
-        # Release 0.15 has written these two for three lambdas and the expression.
-        ("4b7cfb41436fdc95 all", [is_session, is_token, is_user], None, ["other"]),
-        ("2f2e6b2be98efc43", [is_session, is_token, is_user], WEEK, ["s", "t"]),
-        ("0123456789abcdef all", [is_session, is_token], WEEK, ["other"]),
-        ("0123456789abcdef 2 int", [is_session, is_token], WEEK, ["other"]),
-        ("0123456789abcdef 2 str", [is_session, is_token], WEEK, ["s", "t", "other"]),
-        # It is not known whose these are.
-        ("0123456789abcdef all", [is_session, is_token, is_user], WEEK, ["s", "t", "other"]),
-        ("0123456789abcdef all", [is_session, is_token], None, ["s", "t", "other"]),
-    ],
-)
-async def test_keys_that_expired_under_0_15_stay_expired_when_renamed(cluster, name, predicates, lifetime, kept):
-    program = Program(*(lasting(predicate, lifetime) for predicate in predicates), (re.compile("^other"), {}))
-    [machine] = await cluster.start(1, program.app)
-    await program.kept(machine, ["s", "t", "other"])
-    await trio.sleep(3 * HOUR)
-    await machine.drain()
-    key = "", f"expired logins {name}".encode()
-    watermark = Save(key=key, fence=Fence(1, "expiry"), sequence=1, content=encode([HOUR]), age=HOUR, may_insert=True)
-    async with cluster.database.connect("operator") as storage:
-        await storage.save([watermark])
-    await machine.restart()
-    assert await program.kept(machine, ["s", "t", "other"]) == kept
 
 
 # --------------------------------------------------------------------------------------------------------- deleted keys
