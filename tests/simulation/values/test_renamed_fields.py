@@ -1,5 +1,6 @@
 """A deploy that would misread stored values does not start. Its remedies, and all other deploys, do."""
 
+import functools
 import re
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
@@ -11,7 +12,7 @@ import trio
 
 from swimring import ConfigError, Reminder, Request, Service, upgrade
 from swimring.node.watches.layouts import find_losses, layout_of
-from swimring.recipes import KeyValue, Locks, Topics, WorkflowRun, Workflows
+from swimring.recipes import KeyValue, Locks, Step, Topics, WorkflowRun, Workflows
 
 pytestmark = pytest.mark.slow
 
@@ -103,6 +104,60 @@ def with_signal(kind):
     return flows
 
 
+def with_step(kind, way="plain"):
+    """Return a service whose workflow asks for an object of ``kind`` in one of several ways, and that workflow."""
+
+    def logged(function):
+        @functools.wraps(function)
+        async def wrapper(*args):
+            return await function(*args)
+
+        return wrapper
+
+    async def plain(_: Step) -> kind:
+        return kind(500)
+
+    @logged
+    async def wrapped(step) -> list[kind]: ...
+
+    class Bank:
+        async def debit(self, _: "Step") -> kind: ...
+
+    class Debit:
+        async def __call__(self, step: Step) -> kind: ...
+
+    @Service("bank").on("show", idempotent=True)
+    async def show(request: Request) -> kind: ...
+
+    async def helper(run: WorkflowRun) -> kind: ...
+
+    async def outer(step: Step) -> None:
+        await plain(step)
+
+    async def unsupported(step: Step) -> "Missing": ...  # noqa: F821 - the mistake
+
+    ways = {
+        "plain": lambda run: run.step(plain),
+        "wrapped": lambda run: run.step(wrapped),
+        "method": lambda run: run.step(Bank().debit),
+        "object": lambda run: run.step(Debit()),
+        "handler": lambda run: run.call(show, "ada"),
+        "helper": helper,
+        "inner": lambda run: run.step(outer),
+        "unsupported": lambda run: run.step(unsupported),
+    }
+    ask = ways[way]
+    flows = Workflows("billing")
+
+    @flows.workflow("bill")
+    async def bill(run: WorkflowRun, kept: account("cents") | None = None) -> int:
+        line = await ask(run)
+        await run.sleep(3600)
+        return next(iter(vars(line).values()))
+
+    return flows, bill
+
+
 HOLDERS = {
     "state": billing,
     "nested": lambda kind: billing(account(lines=dict[str, list[kind]])),
@@ -114,6 +169,10 @@ HOLDERS = {
     "topic": lambda kind: Topics("billing", kind),
     "workflow": with_workflow,
     "signal": with_signal,
+    **{
+        f"step, {way}": lambda kind, way=way: with_step(kind, way)[0]
+        for way in ["plain", "wrapped", "method", "object", "handler"]
+    },
 }
 
 
@@ -121,6 +180,11 @@ HOLDERS = {
 def test_a_rename_is_found_wherever_its_class_is_stored(holder):
     [loss] = losses(holder(account("cents")), holder(account("owed", name="Wallet")))
     assert loss.startswith("Wallet loses cents and gains owed")
+
+
+@pytest.mark.parametrize("ways", [["helper"] * 2, ["inner"] * 2, ["unsupported"] * 2, ["plain", "method"]], ids=str)
+def test_a_class_that_no_step_of_the_same_name_returns_may_change(ways):
+    assert not losses(with_step(account("cents"), ways[0])[0], with_step(account("owed"), ways[1])[0])
 
 
 Cents = pydantic.create_model("Account", cents=(int, 0))
@@ -187,6 +251,18 @@ async def test_a_rename_does_not_start_and_its_upgrade_does(cluster, place):
     await assert_refused(cluster, billing(account("owed"), place), r"loses cents and gains owed.*swimring.upgrade")
     assert await charge(old, 1) == 501
     assert await charge(await roll(cluster, old, billing(upgraded("owed"), place)), 1) == 502
+
+
+async def test_a_rename_in_the_result_of_a_step_does_not_start_and_its_upgrade_and_rollback_do(cluster):
+    flows, bill = with_step(account("cents"))
+    [one] = await cluster.start(1, flows)
+    await bill.start(one.node, "first")
+    await trio.sleep(60)
+    await one.drain()
+    await assert_refused(cluster, with_step(account("owed"))[0], r"loses cents and gains owed.*swimring.upgrade")
+    [one] = await cluster.start(1, with_step(upgraded("owed"))[0])
+    assert await bill.result(one.node, "first") == 500
+    await roll(cluster, one, flows)
 
 
 @each_place

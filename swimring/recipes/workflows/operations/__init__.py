@@ -14,7 +14,8 @@ The id ``step charge 9f3c1a52d07be846 2`` names the second step of that name and
 that of the arguments. Draws and timers have none: ``sleep 1``, ``wait paid 3``.
 
 Ids are part of the stored format: see docs/spec/workflows.md. `signatures.py` makes the digest of arguments in them,
-`step_call.py` finds the name of a step, and `namesakes.py` tells apart two steps of one name.
+`step_call.py` finds the name of a step, and `namesakes.py` tells apart two steps of one name. `result_types.py`
+finds the steps of a workflow before it runs.
 """
 
 __all__: list[str] = []

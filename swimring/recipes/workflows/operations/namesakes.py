@@ -23,7 +23,7 @@ from types import CodeType, FunctionType, MemberDescriptorType, MethodType, Modu
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 _MOST_OBJECTS: Final = 2_000
 """Objects that one search looks at, the nearest first."""
@@ -54,7 +54,22 @@ def is_other_step(stored: str, step: Any, *, workflow: Any) -> bool:
 
 
 def _find(origin: str, start: object, *, always: frozenset[str] = frozenset()) -> object | None:
-    """Return the function of ``origin`` if ``start`` refers to it: a breadth-first search.
+    """Return the function of ``origin`` if ``start`` refers to it."""
+    found = find_referenced(start, lambda each: is_function(each) and origin_of(each) == origin, always=always)
+    return next(found, None)
+
+
+def is_function(candidate: object) -> bool:
+    """Return whether ``candidate`` is a function or method that is written in Python."""
+    return type(_unbound(candidate)) is FunctionType
+
+
+def _unbound(candidate: object) -> object:
+    return candidate.__func__ if type(candidate) is MethodType else candidate
+
+
+def find_referenced(start: object, is_wanted: Callable[[Any], bool], *, always: frozenset[str]) -> Iterator[Any]:
+    """Yield the wanted objects that ``start`` refers to, and look into none of them: a breadth-first search.
 
     Each object is queued with the names that the code which refers to it mentions. Only attributes of those names are
     followed, and those in ``always``.
@@ -66,17 +81,16 @@ def _find(origin: str, start: object, *, always: frozenset[str] = frozenset()) -
         if (id(candidate), names) in seen:
             continue
         seen[id(candidate), names] = candidate
-        function = candidate.__func__ if type(candidate) is MethodType else candidate
-        if type(function) is not FunctionType:
+        function = _unbound(candidate)
+        if is_wanted(candidate):
+            yield candidate
+        elif type(function) is not FunctionType:
             left.extend((part, names) for part in _parts_of(candidate, names))
-        elif origin_of(candidate) == origin:
-            return candidate
         elif str(function.__module__).partition(".")[0] not in _LIBRARIES:
             names = always.union(_names_in(function.__code__))
             left.extend((value, names) for value in _variables_of(function))
             if type(candidate) is MethodType:
                 left.append((candidate.__self__, names))
-    return None
 
 
 def _names_in(code: CodeType) -> Iterator[str]:
