@@ -10,7 +10,8 @@ import trio
 
 from swimring import ConfigError, Fence
 from swimring._internal.nested_errors import single_error
-from swimring.storage import Save
+from swimring.node import check_settings, check_storage
+from swimring.storage import Save, open_storage
 from tests.support.releases import namesake_logins
 from tests.support.releases.namesake_logins import HOUR, Initial, is_user, lambdas, logins, starts_with
 
@@ -46,11 +47,15 @@ async def leave_rows(cluster, watermarks):
         await machine.node.call(touch, key)
     await trio.sleep(3 * HOUR)
     await machine.drain()
-    assert watermarks
     async with cluster.database.connect("operator") as storage:
-        for number, (key, content) in enumerate(watermarks.items(), 1):
-            row = {"key": ("", key.encode()), "content": bytes.fromhex(content), "age": 1.25 * HOUR}
-            await storage.save([Save(fence=Fence(1, "expiry"), sequence=number, may_insert=True, **row)])
+        await save_watermarks(storage, watermarks)
+
+
+async def save_watermarks(storage, watermarks):
+    assert watermarks
+    for number, (key, content) in enumerate(watermarks.items(), 1):
+        row = {"key": ("", key.encode()), "content": bytes.fromhex(content), "age": 1.25 * HOUR}
+        await storage.save([Save(fence=Fence(1, "expiry"), sequence=number, may_insert=True, **row)])
 
 
 async def serve(cluster, program, keys="stuv"):
@@ -123,6 +128,19 @@ async def test_a_predicate_beside_merged_namesakes_keeps_its_keys(cluster, writt
     program = logins([Initial(("s", "t")), is_user], [HOUR, WEEK, None])
     cluster.database._connection.execute((await refusal_of(cluster, program)).partition("run: ")[2])
     assert await serve(cluster, program) == "uv"
+
+
+async def test_a_check_of_the_settings_finds_the_refusal_only_while_a_key_is_at_stake(written, tmp_path):
+    file = tmp_path / "logins.sqlite"
+    settings = check_settings((logins(objects(), [None] * 4)[0],), storage=file, cluster="logins")
+    async with open_storage(file, cluster="logins") as storage:
+        await save_watermarks(storage, written["objects"])
+        old = {"fence": Fence(1, "n1"), "sequence": 1, "content": b"", "age": 2 * HOUR, "may_insert": True}
+        await storage.save([Save(key=("logins", b"v"), **old)])
+        assert await check_storage(settings) is None
+        await storage.save([Save(key=("logins", b"s"), **old)])
+    with pytest.raises(ConfigError, match="OLD#NEW"):
+        await check_storage(settings)
 
 
 async def test_a_rollback_starts_beside_the_watermark_of_a_declaration_that_it_lacks(cluster):

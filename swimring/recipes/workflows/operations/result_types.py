@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 from contextlib import suppress
+from types import GenericAlias
 from typing import Any
 
 from swimring import Endpoint, SwimringError
@@ -25,7 +26,7 @@ def result_types(workflow: object) -> dict[str, object]:
         with suppress(SwimringError, TypeError, ValueError):  # a run that reaches it becomes stuck, and stores nothing
             result = signature_of(function).hints.get("return", Any)
             results.setdefault(_title_of(function), []).append(result)
-    return {title: tuple[*results[title]] for title in sorted(results)}  # type: ignore[misc]  # a type as a value
+    return {title: GenericAlias(tuple, tuple(results[title])) for title in sorted(results)}
 
 
 def _is_handler(candidate: object) -> bool:
