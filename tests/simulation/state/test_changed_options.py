@@ -50,9 +50,12 @@ class Program:
 
         @app.on("get", idempotent=True)
         async def get(request: Request) -> int:
-            if request.own is None or not (options.get("auto_create", True) or request.own.exists):
+            if request.own is None:
                 return MISSING
-            return accounts.of(request).state.cents
+            async with accounts.of(request).turn():
+                if not (options.get("auto_create", True) or request.own.exists):
+                    return MISSING
+                return accounts.of(request).state.cents
 
         @app.on("delete", once=True)
         async def delete(request: Request) -> None:
