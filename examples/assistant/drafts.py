@@ -47,7 +47,7 @@ async def keep_showing(caller: Caller, chat: str, draft: Draft) -> None:
     while True:
         text = draft.text
         if text != shown:
-            with suppress(CallError):
+            with suppress(CallError, trio.TooSlowError):
                 await caller.within(2).call(show, chat, Draft(draft.after, text))
                 shown = text
         await trio.sleep(max(SHORTEST_PAUSE, len(text) / CHARACTERS_PER_SECOND))

@@ -9,7 +9,7 @@ import trio
 
 from examples.assistant import answers, chats, drafts, model
 from examples.assistant.chats import Message
-from swimring import Caller, Node
+from swimring import Caller, Node, Request, Service
 from swimring.testing import SimCluster
 
 CHAT = "acme/work"
@@ -121,6 +121,20 @@ async def test_an_owner_ends_in_mid_answer(cluster: SimCluster, outside: Outside
     assert all(outside.has_begun_with(text) for text in shown)
     if fault == "drain":
         assert len(outside.attempts) == 1
+
+
+async def test_an_answer_goes_on_while_its_drafts_are_too_slow(cluster: SimCluster, outside: Outside) -> None:
+    stalled = Service("drafts")
+
+    @stalled.on("show", idempotent=True)
+    async def show(_request: Request, draft: drafts.Draft) -> None:  # noqa: ARG001 - a field of the message
+        await trio.sleep_forever()
+
+    node = (await cluster.start(1, chats.app, answers.app, stalled))[0].node
+    await node.call(answers.ask, CHAT, "A long story, please")
+    with trio.fail_after(60):
+        assert (await read_until(node, "end"))[-1] == DONE
+    assert len(outside.attempts) == 1
 
 
 @pytest.mark.parametrize("crashes", [False, True])
