@@ -13,7 +13,17 @@ from swimring._internal.nested_errors import single_error
 from swimring.node import check_settings, check_storage
 from swimring.storage import Save, open_storage
 from tests.support.releases import namesake_logins
-from tests.support.releases.namesake_logins import HOUR, Initial, is_user, lambdas, logins, starts_with
+from tests.support.releases.namesake_logins import (
+    HOUR,
+    Initial,
+    Letter,
+    is_session,
+    is_token,
+    is_user,
+    lambdas,
+    logins,
+    starts_with,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +35,9 @@ OBJECT = "<__main__.Initial object>"
 def written(previous):
     """By program, the watermarks that release 0.15 writes."""
     command = [sys.executable, "-P", namesake_logins.__file__]
-    return json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(previous)}))
+    watermarks = json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(previous)}))
+    assert all(watermarks.values())
+    return watermarks
 
 
 def named(predicates, prefix=""):
@@ -51,9 +63,8 @@ async def leave_rows(cluster, watermarks):
         await save_watermarks(storage, watermarks)
 
 
-async def save_watermarks(storage, watermarks):
-    assert watermarks
-    for number, (key, content) in enumerate(watermarks.items(), 1):
+async def save_watermarks(storage, watermarks, first=1):
+    for number, (key, content) in enumerate(watermarks.items(), first):
         row = {"key": ("", key.encode()), "content": bytes.fromhex(content), "age": 1.25 * HOUR}
         await storage.save([Save(fence=Fence(1, "expiry"), sequence=number, may_insert=True, **row)])
 
@@ -76,21 +87,18 @@ async def refusal_of(cluster, program):
     return str(error)
 
 
-def is_session(key):
-    return key.startswith("s")
-
-
-def is_token(key):
-    return key.startswith("t")
-
-
 STARTING = {
     "raised": ("closures", lambda: logins(named(map(starts_with, "stu")), [WEEK, HOUR, WEEK, None]), "v"),
     "dropped": ("closures", lambda: logins(named(map(starts_with, "stu")), [None] * 4), "v"),
     "lambdas": ("lambdas", lambda: logins([is_session, is_token, is_user], [WEEK, None, None, None]), "uv"),
     "lambdas, named": ("lambdas", lambda: logins([*named(lambdas()), is_user], [WEEK, None, None, None]), "uv"),
     "unchanged": ("objects", lambda: logins(objects(), [HOUR, HOUR, HOUR, None]), "v"),
-    "unchanged, beside": ("beside", lambda: logins(objects(), [None, None, None, HOUR]), "stu"),
+    "raised, beside": ("beside", lambda: logins(named(map(Letter, "stu")), [None, None, None, WEEK]), "stu"),
+    "given, beside methods": (
+        "mixed",
+        lambda: logins([*objects("st", f"{OBJECT}#"), str.isdigit, str.islower], [None] * 5, [int] * 5),
+        "uv",
+    ),
     "classes": ("classes", lambda: logins(objects(), [HOUR, HOUR, None, None], (int, int, float, int)), "uv"),
 }
 
@@ -101,26 +109,41 @@ async def test_a_renaming_starts_if_the_old_name_is_in_the_program_or_not_needed
     assert await serve(cluster, program()) == kept
 
 
-@pytest.mark.parametrize(
-    ("old", "lifetimes", "kept"),
-    [
-        ("objects", [HOUR, WEEK, HOUR, None], "v"),
-        ("objects", [None] * 4, "v"),
-        ("beside", [None, None, None, WEEK], "stu"),
-    ],
-)
-async def test_a_renaming_that_would_revive_keys_has_to_give_the_old_name(cluster, written, old, lifetimes, kept):
-    await leave_rows(cluster, written[old])
-    assert "OLD#NEW" in await refusal_of(cluster, logins(objects(), lifetimes))
-    await serve(cluster, logins(objects(prefix=f"{OBJECT}#"), lifetimes), keys="")
-    assert await serve(cluster, logins(objects(prefix=f"{OBJECT}#"), lifetimes)) == kept
+ORDINARY = {
+    "removed": ([is_session, is_user], [HOUR, None, None]),
+    "merged": ([Initial(("s", "t")), is_user], [HOUR, None, None]),
+    "renamed and raised": (objects(), [WEEK, WEEK, None, None]),
+    "renamed and lowered": (objects(), [600, 600, WEEK, None]),
+    "reordered and dropped": ([is_user, is_token, is_session], [None] * 4),
+}
 
 
-@pytest.mark.parametrize(("old", "lifetimes"), [("objects", [HOUR] * 3 + [None]), ("beside", [None] * 3 + [HOUR])])
-async def test_lifetimes_may_be_dropped_in_the_deploy_after_the_renaming(cluster, written, old, lifetimes):
-    await leave_rows(cluster, written[old])
-    await serve(cluster, logins(objects(), lifetimes), keys="")
-    assert await serve(cluster, logins(objects(), [None] * 4)) == {"objects": "v", "beside": "stu"}[old]
+@pytest.mark.parametrize("declarations", ORDINARY.values(), ids=ORDINARY)
+async def test_a_service_without_namesakes_starts_however_its_declarations_change(cluster, written, declarations):
+    await leave_rows(cluster, written["ordinary"])
+    assert await serve(cluster, logins(*declarations), keys="uv") == "uv"
+
+
+async def test_namesakes_that_have_left_more_than_eight_days_ago_refuse_nothing(cluster, written):
+    await leave_rows(cluster, written["named"])
+    await trio.sleep(9 * 86_400)
+    async with cluster.database.connect("operator") as storage:
+        await save_watermarks(storage, written["ordinary"])
+    assert await serve(cluster, logins(*ORDINARY["removed"]), keys="uv") == "uv"
+
+
+@pytest.mark.parametrize("lifetimes", [[HOUR, WEEK, HOUR, None], [None] * 4])
+async def test_a_renaming_that_would_revive_keys_has_to_give_the_old_name(cluster, written, lifetimes):
+    await leave_rows(cluster, written["objects"])
+    for keys, kept in ("", ""), ("stuv", "v"):
+        assert "OLD#NEW" in await refusal_of(cluster, logins(objects(), lifetimes))
+        assert await serve(cluster, logins(objects(prefix=f"{OBJECT}#"), lifetimes), keys) == kept
+
+
+async def test_lifetimes_may_be_dropped_in_the_deploy_after_the_renaming(cluster, written):
+    await leave_rows(cluster, written["objects"])
+    await serve(cluster, logins(objects(), [HOUR, HOUR, HOUR, None]), keys="")
+    assert await serve(cluster, logins(objects(), [None] * 4)) == "v"
 
 
 async def test_a_predicate_beside_merged_namesakes_keeps_its_keys(cluster, written):
@@ -143,9 +166,11 @@ async def test_a_check_of_the_settings_finds_the_refusal_only_while_a_key_is_at_
         await check_storage(settings)
 
 
-async def test_a_rollback_starts_beside_the_watermark_of_a_declaration_that_it_lacks(cluster):
+async def test_a_rollback_starts_after_0_15_has_rewritten_the_watermarks_that_it_lacks(cluster, written):
+    await leave_rows(cluster, {})
     old = logins([is_session, is_token], [None] * 3)
-    await serve(cluster, old, keys="stv")
-    await trio.sleep(3 * HOUR)
-    await serve(cluster, logins([is_session, is_token, is_user], [None, None, HOUR, None]), keys="")
-    assert await serve(cluster, old, keys="stv") == "stv"
+    await serve(cluster, old, keys="")
+    await serve(cluster, logins([is_session, is_token, is_user], [HOUR, HOUR, None, None]), keys="")
+    async with cluster.database.connect("operator") as storage:
+        await save_watermarks(storage, written["ordinary"], first=2**50)
+    assert await serve(cluster, old, keys="v") == "v"

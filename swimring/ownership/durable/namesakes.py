@@ -29,18 +29,25 @@ def earlier_names(states: Iterable[OwnedKeys[Any]]) -> Iterator[dict[OwnedKeys[A
     predicates = predicates_of(states)
     if len(predicates) < 2:
         return
-    first = {owned: _first_name(predicate) for owned, predicate in predicates.items()}
-    yield {owned: name for owned, name in first.items() if name and [*first.values()].count(name) > 1}
+    for name_of in _given_name, _first_name:
+        names = {owned: name_of(predicate) for owned, predicate in predicates.items()}
+        yield {owned: name for owned, name in names.items() if name and [*names.values()].count(name) > 1}
     for name in dict.fromkeys(chain(["<lambda>"], *map(_inner_names, predicates.values()))):
         for count in range(len(predicates), 1, -1):
             for namesakes in combinations(predicates, count):
                 yield dict.fromkeys(namesakes, name)
 
 
+def _given_name(predicate: object) -> str:
+    """Return OLD for the name ``OLD#NEW``."""
+    return getattr(predicate, "__qualname__", "").rpartition("#")[0]
+
+
 def _first_name(predicate: object) -> str:
-    """Return OLD for the name ``OLD#NEW``, or else the name that a function has in its source."""
-    old, mark, _new = getattr(predicate, "__qualname__", "").partition("#")
-    return predicate.__code__.co_qualname if isinstance(predicate, FunctionType) and not mark else old
+    """Return the name that a predicate has until its ``__qualname__`` is set."""
+    if isinstance(predicate, FunctionType):
+        return predicate.__code__.co_qualname
+    return f"<{type(predicate).__module__}.{type(predicate).__qualname__} object>"
 
 
 def _inner_names(predicate: object) -> Iterator[str]:

@@ -38,8 +38,8 @@ async def check_lost_watermarks(
             if owned := await _find_living(storage, limits, unused_for=now - time):
                 found = f"keys of {owned.limits.name} may have expired under other names in keys=, and would return"
                 remedy = (
-                    'Set the __qualname__ of each predicate that shared a name to "OLD#NEW" or, '
-                    f"if these keys are meant to live, run: {deletion_of(row, storage)}"
+                    'Set the __qualname__ of each predicate that shared the name OLD to "OLD#NEW" or, '
+                    f"if these keys are meant to live, stop all nodes and run: {deletion_of(row, storage)}"
                 )
                 raise ConfigError("storage", storage.name, f"{found}. {remedy}")
 

@@ -23,6 +23,14 @@ def lambdas():
     return [lambda key: key.startswith("s"), lambda key: key.startswith("t")]
 
 
+def is_session(key):
+    return key.startswith("s")
+
+
+def is_token(key):
+    return key.startswith("t")
+
+
 def is_user(key):
     return key.startswith("u")
 
@@ -33,6 +41,10 @@ class Initial:
 
     def __call__(self, key):
         return key.startswith(self.letter)
+
+
+class Letter(Initial):
+    __module__ = "logins"  # also in the script, so the tests show the name that its objects had there
 
 
 def logins(predicates, lifetimes, kinds=(int, int, int, int)):
@@ -53,9 +65,11 @@ PROGRAMS = {
     "closures": lambda: logins(map(starts_with, "stu"), [HOUR, HOUR, HOUR, None]),
     "lambdas": lambda: logins([*lambdas(), is_user], [HOUR, HOUR, None, None]),
     "objects": lambda: logins(map(Initial, "stu"), [HOUR, HOUR, HOUR, None]),
-    "beside": lambda: logins(map(Initial, "stu"), [None, None, None, HOUR]),
+    "beside": lambda: logins(map(Letter, "stu"), [None, None, None, HOUR]),
     "classes": lambda: logins(map(Initial, "stu"), [HOUR, HOUR, None, None], (int, int, float, int)),
     "named": lambda: logins([Initial("s"), Initial("t"), is_user], [HOUR, HOUR, None, None]),
+    "mixed": lambda: logins([*map(Initial, "st"), str.isdigit, str.islower], [HOUR, HOUR, None, None, None], [int] * 5),
+    "ordinary": lambda: logins([is_session, is_token, is_user], [HOUR, HOUR, None, None]),
 }
 
 
