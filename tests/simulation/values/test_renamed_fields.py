@@ -4,6 +4,7 @@ import functools
 import re
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
+from types import ModuleType
 from typing import Literal, NamedTuple
 
 import pydantic
@@ -136,6 +137,8 @@ def with_step(kind, way="plain"):
 
     async def unsupported(step: Step) -> "Missing": ...  # noqa: F821 - the mistake
 
+    async def described(step: Step) -> "the new account": ...  # noqa: F722 - the mistake
+
     ways = {
         "plain": lambda run: run.step(plain),
         "wrapped": lambda run: run.step(wrapped),
@@ -145,6 +148,7 @@ def with_step(kind, way="plain"):
         "helper": helper,
         "inner": lambda run: run.step(outer),
         "unsupported": lambda run: run.step(unsupported),
+        "described": lambda run: run.step(described),
     }
     ask = ways[way]
     flows = Workflows("billing")
@@ -182,9 +186,82 @@ def test_a_rename_is_found_wherever_its_class_is_stored(holder):
     assert loss.startswith("Wallet loses cents and gains owed")
 
 
-@pytest.mark.parametrize("ways", [["helper"] * 2, ["inner"] * 2, ["unsupported"] * 2, ["plain", "method"]], ids=str)
+@pytest.mark.parametrize(
+    "ways", [["helper"] * 2, ["inner"] * 2, ["unsupported"] * 2, ["described"] * 2, ["plain", "method"]], ids=str
+)
 def test_a_class_that_no_step_of_the_same_name_returns_may_change(ways):
     assert not losses(with_step(account("cents"), ways[0])[0], with_step(account("owed"), ways[1])[0])
+
+
+def asking(*functions):
+    """Return a service whose workflow refers to these steps and handlers."""
+    flows = Workflows("billing")
+
+    @flows.workflow("bill")
+    async def bill(run: WorkflowRun) -> None:
+        for function in functions:
+            await run.step(function)
+
+    return flows
+
+
+def step_of(provider, kind):
+    async def debit(step: Step) -> kind: ...
+
+    debit.__module__ = provider
+    return debit
+
+
+def handler_of(provider, kind):
+    @Service(provider).on("show", idempotent=True)
+    async def show(request: Request) -> kind: ...
+
+    return show
+
+
+@pytest.mark.parametrize("function_of", [step_of, handler_of])
+def test_two_results_of_one_name_are_each_compared_with_themselves(function_of):
+    bank, points = function_of("bank", account("cents")), function_of("points", account("stars"))
+    for both in asking(bank, points), asking(points, bank):
+        assert not losses(asking(bank), both)
+        assert not losses(both, asking(bank))
+        assert not losses(both, asking(points, bank))
+        [loss] = losses(both, asking(function_of("bank", account("owed")), points))
+        assert "loses cents and gains owed" in loss
+
+
+def test_a_handler_of_another_service_may_replace_one_but_a_step_that_moves_reads_the_old_results():
+    cents, stars = account("cents"), account("stars")
+    assert not losses(asking(handler_of("bank", cents)), asking(handler_of("points", stars)))
+    assert losses(asking(step_of("bank", cents)), asking(step_of("points", stars)))
+
+
+def test_the_layout_does_not_depend_on_the_order_in_which_steps_are_found():
+    steps = [step_of("bank", account("cents")), step_of("points", account("stars")), step_of("bank", Owed | None)]
+    assert layout_of(asking(*steps).owned) == layout_of(asking(*reversed(steps)).owned)
+
+
+def test_the_search_for_steps_wakes_no_lazy_object():
+    woken = []
+
+    def wake(*args):
+        woken.append(args)
+        raise RuntimeError("not configured")
+
+    class Lazy:
+        __class__ = __dict__ = step = property(wake)
+        __getattr__ = __repr__ = wake
+
+    module = ModuleType("lazy")
+    module.__getattr__ = wake
+    old, new = step_of("bank", account("cents")), step_of("bank", account("owed"))
+    assert losses(asking(Lazy(), module, old), asking(Lazy(), module, new))
+    assert not woken
+
+    def wrapper(): ...
+
+    wrapper.__wrapped__ = Lazy()  # `inspect` looks at that, and its error ends no start
+    assert losses(asking(wrapper, old), asking(wrapper, new))
 
 
 Cents = pydantic.create_model("Account", cents=(int, 0))

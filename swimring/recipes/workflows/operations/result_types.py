@@ -11,7 +11,7 @@ from contextlib import suppress
 from types import GenericAlias
 from typing import Any
 
-from swimring import Endpoint, SwimringError
+from swimring import Endpoint
 from swimring.recipes._shared.signatures import read_signature
 
 from .namesakes import find_referenced, is_function, origin_of
@@ -19,14 +19,23 @@ from .signatures import signature_of
 
 
 def result_types(workflow: object) -> dict[str, object]:
-    """Return the result types of the steps and handlers that ``workflow`` refers to, by their names in a journal."""
-    results: dict[str, list[object]] = {}
+    """Return the result types of the steps and handlers that ``workflow`` refers to, by their names in a journal.
+
+    Steps of one name get their origins as names, since a journal tells them apart by those.
+    """
+    results: dict[str, dict[str, list[object]]] = {}
     found = find_referenced(workflow, lambda each: _is_handler(each) or _is_step(each), always=frozenset({"__call__"}))
     for function in found:
-        with suppress(SwimringError, TypeError, ValueError):  # a run that reaches it becomes stuck, and stores nothing
+        with suppress(Exception):  # an annotation is any code. A run that reaches this one stores no result
             result = signature_of(function).hints.get("return", Any)
-            results.setdefault(_title_of(function), []).append(result)
-    return {title: GenericAlias(tuple, tuple(results[title])) for title in sorted(results)}
+            title, origin = _names_of(function)
+            results.setdefault(title, {}).setdefault(origin, []).append(result)
+    # Sorted, because the order of the search may follow that of a set, which differs between processes.
+    return {
+        title if len(by_origin) == 1 else origin: GenericAlias(tuple, tuple(sorted(by_origin[origin], key=repr)))
+        for title, by_origin in sorted(results.items())
+        for origin in sorted(by_origin)
+    }
 
 
 def _is_handler(candidate: object) -> bool:
@@ -39,7 +48,7 @@ def _is_step(candidate: Any) -> bool:
         return False
     try:
         first, *_ = read_signature(candidate).parameters.values()
-    except (TypeError, ValueError):
+    except Exception:  # noqa: BLE001 - it has none, or wraps an object that raises
         return False
     if not inspect.iscoroutinefunction(inspect.unwrap(candidate)) and not inspect.iscoroutinefunction(candidate):
         return False
@@ -49,8 +58,10 @@ def _is_step(candidate: Any) -> bool:
     return re.search(r"\bStep\b", inspect.formatannotation(first.annotation)) is not None
 
 
-def _title_of(function: Any) -> str:
+def _names_of(function: Any) -> tuple[str, str]:
+    """Return the title of a step or call, and its origin."""
     if _is_handler(function):
-        return f"call {function.cmd}"
-    qualified = origin_of(function).partition(":")[2].removesuffix(".__call__")
-    return f"step {qualified.rpartition('.')[2]}"
+        return f"call {function}", ""
+    origin = origin_of(function)
+    qualified = origin.partition(":")[2].removesuffix(".__call__")
+    return f"step {qualified.rpartition('.')[2]}", origin
