@@ -136,6 +136,7 @@ def test_the_model_behaves_as_one_without_a_new_key():
     assert repr(cart.model_fields_set) == repr(plain.model_fields_set)
     assert cart.model_dump_json(exclude_unset=True) == plain.model_dump_json(exclude_unset=True)
     assert type(copy.deepcopy(cart.model_fields_set)) is set
+    assert type(cart.model_fields_set)(["views"]) == {"views"}  # as helpers rebuild any collection
     assert cart.model_copy(update={"views": 1}).model_fields_set == {"lines", "views"}
     assert cart.model_fields_set == {"lines"}
 
