@@ -1,6 +1,7 @@
 """Which functions are the same step after a deploy, and what else than a function can be a step."""
 
 import functools
+import importlib
 import sys
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -106,12 +107,30 @@ module = sys.modules[__name__]
         lambda: [shop.undo() for _ in range(2)],
         lambda: gateways["card"].client.refund,
         lambda helper: helper(bank),
+        lambda *, undo=bank.refund: undo,
     ],
 )
 def test_the_stored_step_is_found_through_classes_modules_helpers_and_containers(workflow):
     stored = origin_of(bank.refund)
     assert is_other_step(stored, Points().refund, workflow=workflow)
     assert not is_other_step(stored, refund, workflow=workflow)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports")
+@pytest.mark.parametrize(
+    ("statement", "name"),
+    [("from {0}.bank import refund", "refund"), ("import {0}.bank", "{0}.bank.refund")],
+    ids=["name", "module"],
+)
+def test_the_stored_step_is_found_behind_a_lazy_import(statement, name, tmp_path, monkeypatch):
+    package = tmp_path / tmp_path.name
+    package.mkdir()
+    (package / "bank.py").write_text("async def refund(step): ...")
+    source = f"lazy import missing\nlazy {statement}\ndef workflow(): return missing, {name}"
+    (package / "flows.py").write_text(source.format(package.name))
+    monkeypatch.syspath_prepend(tmp_path)
+    workflow = importlib.import_module(f"{package.name}.flows").workflow
+    assert is_other_step(f"{package.name}.bank:refund", Points().refund, workflow=workflow)
 
 
 @dataclass

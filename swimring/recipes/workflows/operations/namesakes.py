@@ -8,13 +8,15 @@ The id of a step has only its bare name, so that its function can move or get a 
 
 So a journal also stores the *origin* of each step. Another origin is a mismatch if the workflow still refers to the
 stored function, and neither of the two functions refers to the other, as a wrapper does. References are followed
-without running any code of the program. If the search misses the stored function, that function counts as moved.
+without running any code of the program, other than its lazy imports. If the search misses the stored function, that
+function counts as moved.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
+import types
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -30,6 +32,8 @@ _MOST_OBJECTS: Final = 2_000
 _MOST_ITEMS: Final = 100
 """Items of one list, tuple or dictionary that a search looks at."""
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "swimring", "trio"})
+_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)
+"""From Python 3.15 on, it stands among the globals until the first use of what it imports."""
 
 
 def origin_of(function: Any) -> str:
@@ -105,6 +109,7 @@ def _variables_of(function: FunctionType) -> list[object]:
     # A name that is no global may be a module that the function imports.
     variables = [function.__globals__.get(name, sys.modules.get(name)) for name in _names_in(function.__code__)]
     variables += function.__defaults__ or ()
+    variables += (function.__kwdefaults__ or {}).values()
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet
             variables.append(cell.cell_contents)
@@ -120,7 +125,13 @@ def _parts_of(owner: Any, names: frozenset[str]) -> Iterator[object]:
         yield from islice(owner.values(), _MOST_ITEMS)
     elif kind is partial:
         yield from (owner.func, owner.args, owner.keywords)
+    elif kind is _LAZY_IMPORT:
+        with suppress(Exception):  # it fails again where the program uses it
+            yield owner.resolve()
     elif kind is ModuleType:
+        for name in () if "__getattr__" in vars(owner) else sorted(names):
+            with suppress(Exception):
+                getattr(owner, name)  # after `lazy import a.b`, only this puts b into a
         yield from map(vars(owner).get, sorted(names))
     elif issubclass(kind, type) or kind.__module__ != "builtins":
         yield from (_attribute_of(owner, name) for name in sorted(names))
