@@ -250,3 +250,45 @@ def test_a_dataclass_of_pydantic_frees_its_dicts():
     line = order.lines[1, 2]
     del order
     assert id(line) not in IDS_WITH_UNKNOWN
+
+
+class Checked(BaseModel, revalidate_instances="always"):
+    lines: list[Line]
+
+
+class CheckedTwice(BaseModel, revalidate_instances="always"):
+    cart: Checked
+
+
+@pydantic.dataclasses.dataclass(config=ConfigDict(revalidate_instances="always"))
+class CheckedOrder:
+    lines: list[Line]
+
+    def __post_init__(self):
+        self._itself = self
+
+
+CHECKED = {"lines": [NEW], "coupon": "spring"}
+
+
+@pytest.mark.parametrize(
+    ("hint", "wire"),
+    [
+        (Checked, CHECKED),
+        (Checked | None, CHECKED),
+        (CheckedOrder, CHECKED),
+        (CheckedTwice, {"cart": CHECKED, "note": 1}),
+        (list[Checked], [CHECKED, {"lines": []}]),
+        (dict[tuple[int, int], Checked], {"[1, 2]": CHECKED}),
+    ],
+)
+def test_an_object_that_pydantic_validates_again_keeps_its_new_fields(hint, wire):
+    form = StateForm(create_model("Shop", held=hint), setting="shops")
+    shop, unknown, _valid = form.open(encode({"held": wire}))
+    assert form.dump(shop, unknown) == form.check(shop, unknown)[0]
+    assert decode(form.dump(shop, unknown))["held"] == wire
+
+
+def test_an_object_that_a_validator_replaces_passes_on_no_new_field():
+    cart, stored = load(Annotated[Checked, AfterValidator(lambda _: Checked(lines=[]))], CHECKED)
+    assert "coupon" not in stored(cart)
