@@ -1,4 +1,4 @@
-"""The statement that a refused deploy names deletes its own note, in each database."""
+"""The statement that a refused deploy names deletes its own note or watermark, in each database."""
 
 import json
 import sqlite3
@@ -9,13 +9,16 @@ import pymongo
 import pytest
 
 from swimring import ConfigError, Service
+from swimring.codec import encode
 from swimring.identity import Fence
+from swimring.node import check_settings, check_storage
 from swimring.ownership.durable.announcement import checksum_of
 from swimring.ownership.rollout.roll_notes import check_earlier_roll
-from swimring.storage import Save, open_storage
+from swimring.storage import Existing, Save, open_storage
 from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb
 from tests.support.databases.postgres_server import find_programs
 from tests.support.membership.member_table import member
+from tests.support.releases.namesake_logins import HOUR, Initial, logins
 
 pytestmark = pytest.mark.slow
 
@@ -23,6 +26,11 @@ owned = Service("logins").own_keys(int, durable=True)
 
 
 async def follow_the_remedy(where, execute):
+    await delete_the_note(where, execute)
+    await delete_the_watermark(where, execute)
+
+
+async def delete_the_note(where, execute):
     async def refusal(cluster):
         async with open_storage(where, cluster=cluster) as storage:
             try:
@@ -39,6 +47,25 @@ async def follow_the_remedy(where, execute):
     execute((await refusal("shop")).partition("run: ")[2])
     assert await refusal("shop") is None
     assert "would bring deleted keys back" in await refusal("blog")
+
+
+async def delete_the_watermark(where, execute):
+    predicates = [Initial("s"), Initial("t")]
+    for predicate in predicates:
+        predicate.__qualname__ = predicate.letter
+    settings = check_settings((logins(predicates, [None] * 3)[0],), storage=where, cluster="sessions")
+    lost, of_the_same_moment = b"expired logins 0123456789abcdef all", b"expired carts 0123456789abcdef"
+    alike = {"sequence": 1_800_000_000_000, "content": encode([HOUR]), "may_insert": True}
+    async with open_storage(where, cluster="sessions") as storage:
+        await storage.save([Save(key=("logins", b"s"), fence=Fence(1, "n1"), age=2 * HOUR, **alike)])
+        for key in lost, of_the_same_moment:
+            await storage.save([Save(key=("", key), fence=Fence(1, "expiry"), age=HOUR, **alike)])
+    with pytest.raises(ConfigError, match="OLD#NEW") as refusal:
+        await check_storage(settings)
+    execute(str(refusal.value).partition("run: ")[2])
+    assert await check_storage(settings) is None
+    async with open_storage(where, cluster="sessions") as storage:
+        assert [row.key[1] for row in (await storage.scan("", Existing())).rows] == [of_the_same_moment]
 
 
 async def test_in_sqlite(tmp_path):

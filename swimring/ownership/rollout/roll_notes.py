@@ -111,9 +111,13 @@ async def check_earlier_roll(
 def deletion_of(note: Row, storage: Storage) -> str:
     """Return the statement that deletes a row of swimring's own, and none of another cluster or deploy."""
     owner = note.fence.owner
+    key = note.key[1]  # the sequence is a time, which two rows of one node may share
     if is_mongodb(storage.name):
-        return f"db.swimring_states.deleteMany({json.dumps({'owner': owner, 'sequence': note.sequence})})"
-    return f"DELETE FROM swimring_states WHERE owner = '{owner}' AND sequence = {note.sequence}"  # noqa: S608 - no input
+        wanted = {"owner": owner, "sequence": note.sequence, "key": key.decode("latin-1")}
+        return f"db.swimring_states.deleteMany({json.dumps(wanted)})"
+    is_postgresql = isinstance(storage, BuiltinStorage) and storage.kind == "postgresql"
+    literal = f"decode('{key.hex()}', 'hex')" if is_postgresql else f"x'{key.hex()}'"
+    return f"DELETE FROM swimring_states WHERE owner = '{owner}' AND sequence = {note.sequence} AND key = {literal}"  # noqa: S608 - no input
 
 
 def _keeps_tombstones(member: Member, *, since: float) -> bool:
