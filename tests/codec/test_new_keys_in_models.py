@@ -77,7 +77,7 @@ def test_a_shallow_copy_keeps_the_new_key_until_the_last_model_is_freed(hint, wr
     cart, stored = load(hint, wrap(NEW))
     original = weakref.ref(cart)
     cart = make_copy(make_copy(cart))
-    gc.collect(0)
+    gc.collect()
     assert original() is None
     assert stored(cart) == wrap(NEW)
 
