@@ -121,6 +121,8 @@ def with_step(kind, way="plain"):
     @logged
     async def wrapped(step) -> list[kind]: ...
 
+    async def named(step: object) -> kind: ...
+
     class Bank:
         async def debit(self, _: "Step") -> kind: ...
 
@@ -142,6 +144,7 @@ def with_step(kind, way="plain"):
     ways = {
         "plain": lambda run: run.step(plain),
         "wrapped": lambda run: run.step(wrapped),
+        "named": lambda run: run.step(named),
         "method": lambda run: run.step(Bank().debit),
         "object": lambda run: run.step(Debit()),
         "handler": lambda run: run.call(show, "ada"),
@@ -175,7 +178,7 @@ HOLDERS = {
     "signal": with_signal,
     **{
         f"step, {way}": lambda kind, way=way: with_step(kind, way)[0]
-        for way in ["plain", "wrapped", "method", "object", "handler"]
+        for way in ["plain", "wrapped", "named", "method", "object", "handler"]
     },
 }
 

@@ -43,17 +43,18 @@ def _is_handler(candidate: object) -> bool:
 
 
 def _is_step(candidate: Any) -> bool:
-    """Return whether the first parameter of an async function is annotated as `Step`, or else is named ``step``."""
+    """Return whether the first parameter of an async function is named ``step`` or annotated as `Step`."""
     if not is_function(candidate):
         return False
     try:
+        # This comes first: from Python 3.14 on, reading a signature runs its annotations, and their lazy imports.
+        if not inspect.iscoroutinefunction(inspect.unwrap(candidate)) and not inspect.iscoroutinefunction(candidate):
+            return False
         first, *_ = read_signature(candidate).parameters.values()
     except Exception:  # noqa: BLE001 - it has none, or wraps an object that raises
         return False
-    if not inspect.iscoroutinefunction(inspect.unwrap(candidate)) and not inspect.iscoroutinefunction(candidate):
-        return False
-    if first.annotation is first.empty:
-        return first.name == "step"
+    if first.name == "step":
+        return True
     # As text, since that annotation need not be importable.
     return re.search(r"\bStep\b", inspect.formatannotation(first.annotation)) is not None
 
