@@ -11,8 +11,9 @@ import pytest
 import trio
 from bson import json_util
 
-from swimring import ConfigError, __version__, open_node
+from swimring import ConfigError, HandlerFailed, Service, __version__, open_node
 from swimring.access.access_file import read_access_file
+from swimring.service.recipe_interface import is_worded
 from swimring.storage.database_copy import copy_database
 from tests.support.databases.mongo_servers import ON_MONGODB
 from tests.support.releases import stored_shop as shop
@@ -118,6 +119,69 @@ async def check_workflows(node, minor):
         assert await shop.speech.result(node, "failing") == "interrupted"
 
 
+async def read_book(node, key, *, until=None):
+    """Return the items of a key of the till, as soon as they have the item ``until``."""
+    async with node.open(shop.book, key) as books:
+        async for items in books:
+            if until is None or until in items:
+                return items
+    raise AssertionError
+
+
+async def check_waiting_messages(node):
+    """Check what an operator sees while the node is paused."""
+    lines = map(json.loads, (await run_command(node, "export", "post")).splitlines())
+    waiting = {line["key"]: line.get("reminders") for line in lines if "key" in line}
+    timer, *calls = waiting["sender"]
+    assert [one["name"] for one in (timer, *calls)] == ["swimring.expiry", *["swimring.send"] * 5]
+    lifetime = datetime.fromisoformat(timer["due"]) - datetime.fromisoformat(timer["began"])
+    assert lifetime.total_seconds() == pytest.approx(shop.CENTURY * 9 / 8)
+    assert [call["line"] == calls[0]["line"] for call in calls] == [True, True, True, False, False]
+    assert "the till is closed" in calls[0]["error"]
+    assert [message["line"] for message in waiting["editor"]] == [""] * 3
+    assert "the list is closed" in waiting["editor"][0]["error"]
+
+
+async def check_messages(node):
+    assert await read_book(node, "inbox", until=2) == ["hash of tulip", 1, 2]
+    assert await read_book(node, "limit", until="last") == [35, "last"]  # the call that has set 30 has a receipt
+    assert await read_book(node, "farewells", until="hash of bye") == ["hash of bye"]
+    assert await read_book(node, "patches", until="") == ["phone", "city phone", ""]
+    assert await node.call(shop.show_sender, "sender") == ["sent"]
+
+
+async def check_receipts(node):
+    assert await node.repeated_as("top-up").call(shop.enter, "receipts", 10) == 1
+    with pytest.raises(HandlerFailed, match="RetryDiverged"):
+        await node.repeated_as("order", age=1, stored_errors=1).call(shop.charge, "buyer")
+    assert await read_book(node, "receipts") == [10, 400]
+
+
+async def check_error_texts(node):
+    for worded, text in (True, "sold out"), (False, "4111-1111"):
+        with pytest.raises(ValueError, match=text) as of_call:
+            await node.repeated_as("card", age=1).call(shop.refuse, "receipts", is_worded=worded)
+        with pytest.raises(ValueError, match=text) as of_run:
+            await shop.refused.result(node, f"worded {worded}")
+        assert is_worded(of_call.value) == is_worded(of_run.value) == worded
+
+
+async def check_retries(node):
+    await shop.refunds.retry(node, "mend")
+    for run_id, problem, items in (
+        ("reprice", "with other arguments", [1, 2]),
+        ("undo", "may have undone the call", [30, -30]),
+        ("mend", "", [1, 3, 70]),
+    ):
+        async with shop.refunds.watch(node, run_id) as infos:
+            async for info in infos:
+                if info.status != "running":
+                    break
+        assert info.status == ("stuck" if problem else "done"), info
+        assert problem in info.problem
+        assert await read_book(node, run_id) == items
+
+
 async def check_all(node, minor, *, has_saved_answers=True):
     await check_values(node, minor)
     await check_keys(node, minor)
@@ -125,6 +189,11 @@ async def check_all(node, minor, *, has_saved_answers=True):
     await check_recipes(node)
     if minor >= 4:
         await check_workflows(node, minor)
+    if minor >= 16:
+        await check_messages(node)
+        await check_receipts(node)
+        await check_error_texts(node)
+        await check_retries(node)
 
 
 @pytest.mark.quick
@@ -132,9 +201,47 @@ def test_each_earlier_release_has_a_sample():
     assert set(range(1, int(__version__.split(".")[1]))) <= set(RELEASES)
 
 
+async def start_and_stop(*services, storage, **settings):
+    async with open_node(*services, storage=str(storage), **SETTINGS | settings):
+        pass
+
+
+async def check_starts(storage):
+    """Check the rows that refuse or allow a start: ``layout``, ``ran`` and ``roll``."""
+    with pytest.raises(ConfigError, match="loses owed and gains debt"):
+        await start_and_stop(shop.make_ledger("debt")[0], storage=storage)
+    with pytest.raises(ConfigError, match="the default of the indexed field owed"):
+        await start_and_stop(shop.make_ledger("owed", default=1)[0], storage=storage)
+    await start_and_stop(shop.make_ledger("cents")[0], storage=storage)  # it has served before
+    with pytest.raises(ConfigError, match="Line loses cents and gains owed"):
+        await start_and_stop(shop.make_billing("owed")[0], storage=storage)
+
+    with pytest.raises(ConfigError, match="visits has no rows under the cluster name wiki"):
+        await start_and_stop(Service("wiki"), shop.visits, storage=storage, cluster=None)
+    await start_and_stop(Service("blog"), shop.visits, storage=storage, cluster=None)
+
+    async with open_node(shop.make_carts(durable=False), name="old", **SETTINGS) as old:
+        with pytest.raises(ConfigError, match="would bring deleted keys back"):
+            await start_and_stop(shop.make_carts(durable=True), storage=storage, join=[str(old.me.address)])
+
+
+async def check_idempotency_key(node):
+    """An export lacks this answer, since its key has no receipts."""
+    async with shop.news.subscribe(node, "order/7/#") as messages:
+        for topic in "order/7/buyer", "order/7/seller":
+            await shop.send_news(node, topic)
+        assert (await anext(messages)).topic == "order/7/seller"
+
+
 async def check_database(storage, minor):
+    if minor >= 16:
+        await check_starts(storage)
+        async with open_shop(storage, paused=True) as node:
+            await check_waiting_messages(node)
     async with open_shop(storage) as node:
         await check_all(node, minor)
+        if minor >= 16:
+            await check_idempotency_key(node)
     if minor >= 15:  # the session has expired by a lowered lifetime, so a raised one must not bring it back
         app, touch = shop.make_sessions(shop.CENTURY)
         async with open_node(app, storage=str(storage), **SETTINGS) as node:
@@ -201,6 +308,8 @@ class TestMongoDB:
 async def test_an_export_is_imported_whole(sample, minor):
     async with open_shop(sample / "imported.sqlite", paused=True) as node:
         await run_command(node, "import", str(sample / "export.jsonl"))
+        if minor >= 16:
+            await check_waiting_messages(node)
     async with open_shop(sample / "imported.sqlite") as node:
         await check_all(node, minor, has_saved_answers=minor >= 5)  # earlier exports lack them
 

@@ -96,6 +96,73 @@ async def fail_to_copy(storage, target):
         await copy_database(storage, target, on_progress=interrupt)
 
 
+async def write_layouts(storage):
+    """Let a field be renamed by force, and a workflow run whose step returns a class."""
+    from swimring import open_node
+    from tests.support.releases import stored_shop as shop
+
+    for name in "cents", "owed":
+        app, book = shop.make_ledger(name)
+        async with open_node(app, storage=storage, allow_field_changes=True, **SETTINGS) as node:
+            await node.call(book, name)
+    flows, bill = shop.make_billing("cents")
+    async with open_node(flows, storage=storage, **SETTINGS) as node:
+        await bill.start(node, "first")
+        await bill.result(node, "first")
+
+
+async def run_in_a_blog(storage):
+    """Let a service run in the cluster "blog", before it gets rows in "shop"."""
+    from swimring import Service, open_node
+    from tests.support.releases import stored_shop as shop
+
+    async with open_node(Service("blog"), shop.visits, storage=storage, **SETTINGS | {"cluster": None}):
+        pass
+
+
+async def abandon_a_roll(storage):
+    """Let a canary save rows of keys that the other node keeps in memory."""
+    from swimring import open_node
+    from tests.support.releases import stored_shop as shop
+
+    carts = shop.make_carts(durable=True)
+    async with open_node(shop.make_carts(durable=False), **SETTINGS) as old:
+        settings = SETTINGS | {"name": "canary", "join": [str(old.me.address)]}
+        async with open_node(carts, storage=storage, **settings) as canary:
+            await canary.wait_ring(carts, nodes=2)
+            await trio.sleep(3)
+            for number in range(12):
+                await carts.put(canary, f"cart {number}", number)
+            os._exit(0)
+
+
+async def leave_calls_half_done(node):
+    from swimring import HandlerFailed
+    from tests.support.releases import stored_shop as shop
+
+    await node.call(shop.enter, "limit", 30)  # so the sent call leaves this key unchanged
+    await node.call(shop.send_all, "sender")
+    await node.call(shop.send_and_leave, "left")
+    await node.call(shop.queue_patches, "editor")
+    for name in shop.RETRIED:
+        await shop.retried.start(node, name, name)
+    await shop.send_news(node, "order/7/buyer")
+
+    await node.repeated_as("top-up").call(shop.enter, "receipts", 10)
+    with suppress(HandlerFailed):
+        await node.repeated_as("order", age=1).call(shop.charge, "buyer")
+    for is_worded in True, False:
+        await shop.refused.start(node, f"worded {is_worded}", is_worded=is_worded)
+        with suppress(ValueError):  # an error is stored if its call has an age
+            await node.repeated_as("card", age=1).call(shop.refuse, "receipts", is_worded=is_worded)
+
+    await trio.sleep(3)
+    await node.call(shop.replace, "limit", [35])
+    for key in "receipts", "limit":
+        for number in range(2):
+            await node.repeated_as(f"fill {number}").call(shop.fill, key)
+
+
 async def write_the_rest(storage):
     from swimring import open_node
     from tests.support.releases import stored_shop as shop
@@ -104,6 +171,10 @@ async def write_the_rest(storage):
         from swimring.ownership.expiry import clean_up
 
         clean_up.SWEEP_INTERVAL = 1  # each sweep writes the watermarks of expiry
+    if shop.RELEASE >= 16:
+        from swimring.ownership.leases import open_records
+
+        open_records.RECEIPT_LASTS = float(shop.CENTURY)  # or the checks of receipts would fail after eight days
     async with open_node(*shop.services, storage=storage, **SETTINGS) as node:
         await node.call(shop.show, "parked")
         for key, balance in ("ada", 1.5), ("bob", float("inf")), ("gone", 3):
@@ -127,6 +198,8 @@ async def write_the_rest(storage):
             await shop.order.result(node, "done")
         if shop.RELEASE >= 15:
             await shop.speech.start(node, "failing")
+        if shop.RELEASE >= 16:
+            await leave_calls_half_done(node)
         await node.call(shop.close_account, "gone")
         async with shop.locks.hold(node, "door"):
             await trio.sleep(5)  # for the reminders, the job, the steps and the watermarks
@@ -150,6 +223,8 @@ def write_with_release(storage, target_of_copy):
     if release >= 15:
         lives += [(keep_a_session, storage, EARLIER_LIFETIME), (keep_a_session, storage, 1)]
         lives += [(fail_to_copy, storage, target_of_copy)]
+    if release >= 16:
+        lives += [(life, storage) for life in (abandon_a_roll, write_layouts, run_in_a_blog)]
     if release >= 3:
         lives += [(die_of_a_reminder, storage, number == 0) for number in range(DEATHS_TO_PARK)]
         lives += [(write_values, storage), (save_with_an_older_class, storage), (write_the_rest, storage)]

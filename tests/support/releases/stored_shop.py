@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
 from pathlib import PurePosixPath
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -57,6 +57,22 @@ class Parsed(pydantic.BaseModel):
     value: pydantic.Json[list[int]]
 
 
+class User(pydantic.BaseModel):
+    name: str
+    if not IS_WRITING:  # after this deploy, only the note of its class tells a stored admin from a user
+        level: int = 0
+
+
+class Admin(User):
+    level: int
+    if not IS_WRITING:
+        is_on_call: bool = False
+
+
+class Team(pydantic.BaseModel):
+    people: list[User | Admin]
+
+
 def to_cents(fields):
     return {"cents": 100 * fields["euros"]}
 
@@ -84,6 +100,7 @@ VALUES = {
     "parsed": (9, Parsed | PurePosixPath, Parsed(value="[1]")),  # $pydantic
     "large_set": (12, set[int], set(range(5_000))),
     "tuple_keys": (12, Counter[tuple[int, str]], Counter({(1, "a"): 2})),
+    "team": (16, Team, Team(people=[Admin(name="ada", level=2), User(name="bob")])),  # class NAME
 }
 """For each field of `Values`: the first release that has stored it, its type and its value."""
 
@@ -279,3 +296,172 @@ if RELEASE >= 4:
     @orders.workflow("speech")
     async def speech(run: recipes.WorkflowRun) -> str:
         return await run.step(speak)
+
+
+def make_ledger(name, default=0):
+    """Return a service whose state has one indexed field, and its handler that sets that field."""
+    app = Service("ledger")
+    entries = app.own_keys(make_dataclass("Entry", [(name, int, default)]), durable=True, find_by=[name])
+
+    @app.on("book", once=True)
+    async def book(request: Request) -> None:
+        setattr(entries.of(request).state, name, 5)
+
+    return app, book
+
+
+def make_billing(name):
+    """Return a service, and its workflow, whose step returns a class with one field."""
+    flows, line = recipes.Workflows("billing", keep=CENTURY), make_dataclass("Line", [(name, int, 0)])
+
+    async def price(step: recipes.Step) -> line:
+        return line(5)
+
+    @flows.workflow("bill")
+    async def bill(run: recipes.WorkflowRun) -> None:
+        await run.step(price)
+
+    return flows, bill
+
+
+def make_carts(*, durable):
+    return recipes.KeyValue("carts", int, durable=durable, replicas=1)
+
+
+async def send_news(node, topic):
+    """Publish as a page does, with the same idempotency key each time."""
+    await node.request({"ns": "news", "cmd": "send", "topic": topic, "payload": "paid", "idempotency_key": "1"})
+
+
+if RELEASE >= 16:
+
+    class Patch(pydantic.BaseModel):
+        phone: str | None = None
+        city: str | None = None
+
+    class Secret(pydantic.RootModel[Annotated[str, pydantic.AfterValidator(lambda text: f"hash of {text}")]]):
+        pass
+
+    PATCHES = [Patch(phone=None), Patch(phone=None, city=None), Patch()]
+    post, till = Service("post"), Service("till")
+    senders = post.own_keys(list[str], durable=True, forget_after=CENTURY, sends=True)
+    books = till.own_keys(list[int | str], durable=True)
+    refunds = recipes.Workflows("refunds", keep=CENTURY, tries=1_000, errors=[ValueError])
+    services += [post, till, refunds]
+
+    @till.on("enter", once=True)
+    async def enter(request: Request, item: int | str) -> int:
+        books.of(request).state.append(item)
+        return len(books.of(request).state)
+
+    @till.on("replace", once=True)
+    async def replace(request: Request, items: list[int | str]) -> None:
+        books.of(request).state = items
+
+    @till.on("receive", once=True)
+    async def receive(request: Request, secret: Secret) -> None:
+        if IS_WRITING:
+            raise ConnectionError("the till is closed")
+        books.of(request).state.append(secret.root)
+
+    @till.on("fill", once=True)
+    async def fill(request: Request) -> str:
+        """As `statement`."""
+        return "x" * 40_000
+
+    @till.on("book", idempotent=True)
+    async def book(request: Request) -> AsyncIterator[list[int | str]]:
+        async for items in books.of(request).changes():
+            yield items or []  # None until the key exists
+
+    @till.middleware
+    async def lose_reply(request: Request, call_next: swimring.CallNext) -> object:
+        """Keep the sender of a call that has taken effect from learning of that."""
+        result = await call_next(request)
+        if IS_WRITING and request.message.get("items") == [30]:
+            await trio.sleep_forever()
+        return result
+
+    @post.on("send_all", once=True)
+    async def send_all(request: Request) -> None:
+        own = senders.of(request)
+        own.state.append("sent")
+        await own.send(receive, "inbox", Secret("tulip"))
+        for number in 1, 2:
+            await own.send(enter, "inbox", number)
+        await own.send(replace, "limit", [30])
+        await own.send(enter, "limit", "last")
+
+    @post.on("send_and_leave", once=True)
+    async def send_and_leave(request: Request) -> None:
+        await senders.of(request).send(receive, "farewells", Secret("bye"))
+        await senders.of(request).delete()
+
+    @post.on("queue_patches", once=True)
+    async def queue_patches(request: Request) -> None:
+        for patch in PATCHES:
+            await senders.of(request).remind("patch", after=0, data=patch)
+
+    @senders.on_reminder("patch")
+    async def apply_patch(request: Request, reminder: Reminder[Patch]) -> None:
+        if IS_WRITING:  # so the first is due after those behind it
+            raise ConnectionError("the list is closed")
+        await request.node.call(enter, "patches", " ".join(sorted(reminder.data.model_fields_set)))
+
+    @post.on("show", idempotent=True)
+    async def show_sender(request: Request) -> list[str]:
+        return senders.of(request).state
+
+    @post.on("charge", once=True)
+    async def charge(request: Request) -> None:
+        """A handler has no notes, so only the link at the till shows that the place is taken."""
+        await request.node.call(enter, "receipts", 400 if IS_WRITING else 410)
+        if IS_WRITING:
+            raise ConnectionError
+
+    def read_card(is_worded):
+        if is_worded:
+            raise ValueError("sold out")
+        int("4111-1111")
+
+    @till.on("refuse", once=True)
+    async def refuse(request: Request, *, is_worded: bool) -> None:
+        if IS_WRITING:
+            read_card(is_worded)
+
+    @refunds.workflow("refused")
+    async def refused(run: recipes.WorkflowRun, *, is_worded: bool) -> None:
+        if IS_WRITING:
+            read_card(is_worded)
+
+    async def reprice(step: recipes.Step) -> None:
+        """Its second call changes with the deploy."""
+        for cents in 1, 2 if IS_WRITING else 3:
+            await step.node.call(enter, step.run_id, cents)
+        if IS_WRITING:
+            raise ConnectionError
+
+    async def undo(step: recipes.Step) -> None:
+        """After the deploy, it leaves out the call that has undone its first."""
+        await step.node.call(enter, step.run_id, 30)
+        try:
+            if IS_WRITING:
+                raise ConnectionError
+        except ConnectionError:
+            await step.node.call(enter, step.run_id, -30)
+            raise
+
+    async def mend(step: recipes.Step) -> None:
+        """Its second try is refused. The deploy lets that call differ, and the next call must not get its place."""
+        if IS_WRITING:
+            await step.node.call(enter, step.run_id, step.attempt)
+            raise ConnectionError
+        with swimring.retries_may_differ():
+            await step.node.call(enter, step.run_id, 3)
+        await step.node.call(enter, step.run_id, 70)
+
+    RETRIED = {step.__name__: step for step in (reprice, undo, mend)}
+
+    @refunds.workflow("retried")
+    async def retried(run: recipes.WorkflowRun, name: str) -> None:
+        await run.step(RETRIED[name])
