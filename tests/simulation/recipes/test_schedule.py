@@ -108,11 +108,15 @@ def between(times: JobTimes, _first: datetime, last: datetime) -> list[datetime]
 
 
 async def run_beside(*args: Any, run: Callable[..., Awaitable[str]] = Schedule._run) -> str:
+    begun = trio.Event()
+
     async def work() -> None:
+        begun.set()
         with suppress(SwimringError):
             await run(*args)
 
     trio.lowlevel.spawn_system_task(work)
+    await begun.wait()
     return ""
 
 
