@@ -314,6 +314,36 @@ async def test_the_log_names_a_resource_that_opens_slowly(
 
 
 @simulated
+async def test_a_task_that_calls_too_early_is_told_that_its_node_has_not_joined(network: SimulatedNetwork) -> None:
+    service = Service("early")
+    refusals, answered = set(), trio.Event()
+
+    @service.on("ping")
+    async def ping(request: Request) -> None:
+        answered.set()
+
+    async def keep_calling(node: NodeView) -> None:
+        while not answered.is_set():
+            try:
+                await node.call(ping)
+            except NodeClosed as error:
+                refusals.add(str(error))
+                await trio.sleep(0.0001)
+
+    @service.resource
+    @asynccontextmanager
+    async def caller(node: NodeView) -> AsyncIterator[None]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_calling, node)
+            yield
+
+    async with node_at(network, "a"), node_at(network, "b", service):
+        await answered.wait()
+    assert "b has not joined cluster test" in refusals
+    assert all("has not joined" in text for text in refusals)
+
+
+@simulated
 async def test_an_opener_uses_earlier_resources_only_and_makes_no_calls(network: SimulatedNetwork) -> None:
     service = Service("early")
     kept = []

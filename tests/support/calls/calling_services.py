@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from swimring import CallError, NodeView, Request, Service, SwimringError
+from swimring import CallError, NodeClosed, NodeView, Request, Service, SwimringError
 
 MARKUP = "<img src=x onerror=alert(1)>"
 
@@ -38,7 +38,7 @@ def calling(name, *called, every=0.2, raises=None, returns=1):
             await trio.sleep(every)
         while True:
             await trio.sleep(every)
-            with suppress(CallError, KeyError), trio.move_on_after(2):
+            with suppress(CallError, KeyError, NodeClosed), trio.move_on_after(2):  # it sees members before it serves
                 await node.call(expected)
 
     @service.resource
