@@ -58,7 +58,8 @@ async def test_live_pages_go_on_and_a_question_counts_once_in_a_mixed_cluster(tm
         await browser.run(FOLLOW, [*pages, question])
         await browser.until(ALL_END_WITH, [question], 1)
         await browser.until(ALL_END_WITH, pages, 0)
-        await browser.until("return ids.length >= 5")  # the new owner's handlers keep the turn, and two give it back
+        # Only a stream whose handler has given the turn back runs again.
+        await browser.until("return ids.filter((id) => id !== '!').length >= arguments[0]", len(pages))
 
         # The browser's own attempts fail, so only the id that the script has seen comes back.
         relay.cut(target=None)
