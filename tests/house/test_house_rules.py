@@ -123,17 +123,23 @@ def test_no_async_generator_yields_inside_a_with_block() -> None:
     assert risky == []
 
 
-def test_recipes_look_up_only_members_of_pythons_own_objects_by_name() -> None:
+MAY_LOOK_UP_BY_NAME = {
+    "namesakes.py: getattr(types, 'LazyImportType', None)": "a class of Python 3.15",
+    "namesakes.py: getattr(owner, name)": "a module of the program, by a name in the program's code",
+}
+
+
+def test_recipes_look_up_no_member_of_swimring_by_name() -> None:
     """After a rename, the default of `getattr` would apply without a word. See `service/recipe_interface.py`."""
     by_name = [
-        f"{relative(path)}:{call.lineno}"
+        f"{path.name}: {ast.unparse(call)}"
         for path in (ROOT / "swimring" / "recipes").rglob("*.py")
         for call in ast.walk(ast.parse(path.read_text()))
         if isinstance(call, ast.Call)
         and ast.unparse(call.func) in {"getattr", "hasattr"}
         and not re.fullmatch(r"'(__\w+__|cr_await)'", ast.unparse(call.args[1]))
     ]
-    assert by_name == []
+    assert sorted(by_name) == sorted(MAY_LOOK_UP_BY_NAME)
 
 
 TAKES_DEFAULT_THREAD = re.compile(
