@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "c63ecc10"
-"""The commit of release 0.15."""
+LAST_RELEASE = "ceb4ecd3e"
+"""The commit of release 0.16."""
 
 
 def default_folder() -> Path:
@@ -68,12 +68,6 @@ def last_release_in(folder: str, commit: str = LAST_RELEASE) -> Path:
     if (reason := extract_release(release, commit)) is not None:
         sys.exit(f"the history of this checkout does not reach {commit}: {reason}")
     (release / "benchmarks").symlink_to(ROOT / "benchmarks")
-    hook = release / "swimring/codec/native_build_hook.py"
-    if hook.exists():  # 0.15 and earlier were fastest with a codec in C
-        build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_ROOT'])"
-        reason = pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77", hatchling="hatchling")
-        if reason := reason or _try(sys.executable, "-c", build, str(hook)):
-            print(f"{commit} runs without its codec in C, which cannot be compiled: {reason}")  # noqa: T201
     return release
 
 
