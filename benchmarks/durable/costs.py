@@ -42,7 +42,7 @@ def program(kind):
         else:
             await own.checkpoint()
 
-    @wallets.on_reminder("close")
+    @wallets.on_reminder("close", once=False)
     async def close(request: Request, reminder: Reminder) -> None: ...
 
     return app, wallets, add

@@ -23,7 +23,7 @@ notes = Service("notes")
 pages = notes.own_keys(list[str], replicas=0)
 
 
-@pages.on_reminder("ring")
+@pages.on_reminder("ring", once=False)
 async def ring(request: Request, reminder: Reminder) -> None: ...
 
 

@@ -107,8 +107,8 @@ async def remind(request: Request, name: str, when: datetime | float) -> None:
     await request.own.remind(name, **{"at" if isinstance(when, datetime) else "after": when})
 
 
-@things.on_reminder("past")
-@things.on_reminder("future")
+@things.on_reminder("past", once=False)
+@things.on_reminder("future", once=False)
 async def ring(request: Request, _reminder: Reminder) -> None:
     request.own.state.rings += 1
     rung.release()

@@ -233,7 +233,7 @@ from swimring import Service
 
 app = Service("shop")
 
-@app.own_keys(int, replicas=0).on_reminder("mail")
+@app.own_keys(int, replicas=0).on_reminder("mail", once=False)
 async def mail(request, reminder):
     raise ConnectionError  # so the reminder stays until it is dropped
 """

@@ -27,7 +27,7 @@ class Bank:
         async def pay(request: Request) -> None:
             await request.own.remind("deliver", after=0)
 
-        @wallets.on_reminder("deliver")
+        @wallets.on_reminder("deliver", once=False)
         async def deliver(request: Request, reminder: Reminder) -> None:
             await request.node.call(credit, "bob", 30)
             await request.node.call(book, "income")

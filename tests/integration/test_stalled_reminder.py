@@ -19,7 +19,7 @@ reports = app.own_keys(int, durable=True)
 async def plan(request: Request) -> None:
     await reports.of(request).remind("render", after=1)
 
-@reports.on_reminder("render")
+@reports.on_reminder("render", once=False)
 async def render(request: Request, reminder: Reminder) -> None:
     if not os.path.exists("mended"):
         time.sleep(3600)

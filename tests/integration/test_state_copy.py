@@ -49,7 +49,7 @@ class Bank:
         async def charge(request: Request) -> None:
             await balances.of(request).remind("fee", after=0)
 
-        @balances.on_reminder("fee")
+        @balances.on_reminder("fee", once=False)
         async def take_fee(request: Request, reminder: Reminder) -> None:
             await request.node.call(add, "fees", 100)
             if self.is_down:

@@ -68,7 +68,7 @@ async def remind(request: Request) -> None:
     await keys.of(request).remind("later", after=0)
 
 
-@keys.on_reminder("later")
+@keys.on_reminder("later", once=False)
 async def later(request: Request, reminder: Reminder) -> None:
     if not reminded.is_set():
         raise ValueError("of a reminder")

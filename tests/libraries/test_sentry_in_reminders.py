@@ -41,7 +41,7 @@ async def test_the_user_in_the_scope_of_a_reminder_stays_out_of_other_events(clu
             raise RuntimeError("of a call")
         await keys.of(request).remind("mail", after=0)
 
-    @keys.on_reminder("mail")
+    @keys.on_reminder("mail", once=False)
     async def mail(request: Request, reminder: Reminder) -> None:
         with sentry.isolation_scope():
             sentry.set_user({"id": request.key_text})

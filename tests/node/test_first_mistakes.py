@@ -216,7 +216,7 @@ def unawaited() -> object:
 
 DECLARATIONS = {
     "handler": lambda: Service("s").on("work"),
-    "reminder": lambda: Service("s").own_keys(int, replicas=0).on_reminder("work"),
+    "reminder": lambda: Service("s").own_keys(int, replicas=0).on_reminder("work", once=False),
     "middleware": lambda: Service("s").middleware,
     "health check": lambda: Service("s").health_check(every=5),
     "job": lambda: Schedule("s", replicas=1).run("work", every=5),

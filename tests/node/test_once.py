@@ -227,7 +227,7 @@ class Texts:
         async def plan(request: Request) -> None:
             await texts.of(request).remind("look", after=10)
 
-        @texts.on_reminder("look")
+        @texts.on_reminder("look", once=False)
         async def look(request: Request, reminder: Reminder) -> None:
             await trio.sleep(1)  # until the follower has what was kept as the reminder began
 

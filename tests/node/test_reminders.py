@@ -30,11 +30,11 @@ class Alarms:
         """Time, key, name, attempt and state of each run."""
         self.does: Callable[[KeyState[int], Reminder], Awaitable[None]] | None = None
 
-        @self.alarms.on_reminder("ring")
+        @self.alarms.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             await self._run(request, reminder)
 
-        @self.alarms.on_reminder("stop")
+        @self.alarms.on_reminder("stop", once=False)
         async def stop(request: Request, reminder: Reminder) -> None:
             await self._run(request, reminder)
 
@@ -195,7 +195,7 @@ def test_a_key_lives_until_its_reminder_has_run(seed: int) -> None:
         links.of(request).state = 5
         await links.of(request).remind("renew", after=1000)
 
-    @links.on_reminder("renew")
+    @links.on_reminder("renew", once=False)
     async def renew(request: Request, reminder: Reminder) -> None:
         states.append(links.of(request).state)
 
@@ -298,7 +298,7 @@ async def test_unit_tests_call_handlers_with_a_reminder_and_set_some() -> None:
     app = Service("links")
     links = app.own_keys(int, replicas=0)
 
-    @links.on_reminder("renew")
+    @links.on_reminder("renew", once=False)
     async def renew(request: Request, reminder: Reminder) -> None:
         own = links.of(request)
         own.state += reminder.attempt
@@ -337,7 +337,7 @@ def test_a_reminder_has_one_async_handler_with_two_parameters() -> None:
 
     for wrong in (short, blocking):
         with pytest.raises(ConfigError, match="async def NAME"):
-            links.on_reminder("renew")(wrong)  # type: ignore[arg-type]
-    assert links.on_reminder("renew")(right) is right
+            links.on_reminder("renew", once=False)(wrong)  # type: ignore[arg-type]
+    assert links.on_reminder("renew", once=False)(right) is right
     with pytest.raises(ConfigError, match="a reminder has one handler"):
-        links.on_reminder("renew")(right)
+        links.on_reminder("renew", once=False)(right)

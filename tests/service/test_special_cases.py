@@ -380,7 +380,7 @@ async def test_a_pattern_for_all_commands_takes_no_reminder(cluster):
     plans = app.own_keys(int, replicas=0)
     ran = []
 
-    @plans.on_reminder("expire")
+    @plans.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         ran.append("expire")
 

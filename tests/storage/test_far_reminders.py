@@ -27,7 +27,7 @@ class Alarms:
         async def set_alarm(request: Request, after: float) -> None:
             await request.own.remind("ring", id=str(after), after=after)
 
-        @keys.on_reminder("ring")
+        @keys.on_reminder("ring", once=False)
         async def ring(request: Request, _reminder: Reminder) -> None:
             self.rung.set()
 

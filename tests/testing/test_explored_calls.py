@@ -235,7 +235,7 @@ def test_an_outage_follows_if_swimring_repeats_the_refused_call_of_a_reminder():
         async def later(request: Request) -> None:
             await keys.of(request).remind("save", after=0)
 
-        @keys.on_reminder("save")
+        @keys.on_reminder("save", once=False)
         async def send(request: Request, reminder: Reminder) -> None:
             attempts.append(reminder)
             if len(attempts) <= 2:  # the bug: it drops its work at the third attempt
@@ -283,7 +283,7 @@ def test_a_test_that_polls_within_a_time_limit_gives_a_reminder_45_seconds(repai
         async def later(request: Request) -> None:
             await keys.of(request).remind("save", after=repairs_after)
 
-        @keys.on_reminder("save")
+        @keys.on_reminder("save", once=False)
         async def repair(request: Request, reminder: Reminder) -> None:
             await shop.save(request)
 

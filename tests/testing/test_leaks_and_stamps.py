@@ -119,7 +119,7 @@ def test_a_durable_reservation_that_a_reminder_ends_after_a_day_survives():
     async def release(request: Request) -> None:
         guests.of(request).state = ""
 
-    @guests.on_reminder("expire")
+    @guests.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder[None]) -> None:
         guests.of(request).state = ""
 

@@ -32,7 +32,7 @@ async def plan(request: Request, name: str, to: str) -> None:
     await wallets.of(request).remind(name, data=to, after=0)
 
 
-@wallets.on_reminder("turn.deadlock")
+@wallets.on_reminder("turn.deadlock", once=False)
 async def send(request: Request, reminder: Reminder[str]) -> None:
     await trio.sleep(0.2)
     await request.node.call(add, reminder.data, 1)
@@ -133,7 +133,7 @@ def notes_about_one_post(*, reminder_is_shared=False, receiver_is_shared=False, 
     async def post(request: Request) -> None:
         await walls.of(request).remind("send", after=0)
 
-    @walls.on_reminder("send", shared=reminder_is_shared)
+    @walls.on_reminder("send", once=False, shared=reminder_is_shared)
     async def send(request: Request, reminder: Reminder) -> None:
         await (request.node.call_many(receive, to) if isinstance(to, list) else request.node.call(receive, to))
 

@@ -519,7 +519,7 @@ async def order(request: Request) -> None:
 async def pay(request: Request) -> None:
     misspelt_in_call
 
-@orders.on_reminder("confirm")
+@orders.on_reminder("confirm", once=False)
 async def confirm(request: Request, reminder: Reminder[None]) -> None:
     misspelt_in_reminder
 

@@ -89,7 +89,7 @@ async def cron(node: Node) -> None:
     assert_type(await node.call(add, "k", 3), int)
 
 
-@counters.on_reminder("reset")
+@counters.on_reminder("reset", once=False)
 async def reset(request: Request, reminder: Reminder) -> None:
     assert_type(reminder.attempt, int)
     own = counters.of(request)
@@ -102,7 +102,7 @@ async def reset(request: Request, reminder: Reminder) -> None:
     await own.send(add, "k")  # type: ignore[call-arg]
 
 
-@counters.on_reminder("wrong")  # type: ignore[type-var]
+@counters.on_reminder("wrong", once=False)  # type: ignore[type-var]
 async def wrong(request: Request) -> None: ...
 
 

@@ -73,7 +73,7 @@ class Team(BaseModel):
 
 teams = bank.own_keys(Team, keys=re.compile("^g"), replicas=0)
 
-@wallets.on_reminder("pay")
+@wallets.on_reminder("pay", once=False)
 async def pay(request, reminder: Reminder[Wallet]): ...
 
 @wallets.on_check

@@ -74,7 +74,7 @@ class Bank:
                 await channel.send(item + 1)
             return "bye"
 
-        @accounts.on_reminder("interest")
+        @accounts.on_reminder("interest", once=False)
         async def interest(request: Request, reminder: Reminder) -> None:
             accounts.of(request).state.money += 100
 

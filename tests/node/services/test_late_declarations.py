@@ -34,7 +34,7 @@ def test_handlers_state_reminders_and_middleware_of_a_running_service_take_effec
                 await counts.of(request).remind("ring", after=1)
                 return counts.of(request).state
 
-            @counts.on_reminder("ring")
+            @counts.on_reminder("ring", once=False)
             async def ring(request: Request, reminder: Reminder) -> None:
                 seen.append("reminder")
 

@@ -176,7 +176,7 @@ async def test_a_key_with_a_reminder_does_not_expire_before_it(cluster):
         request.own.state += 1
         return request.own.state
 
-    @counters.on_reminder("ring")
+    @counters.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         pass
 

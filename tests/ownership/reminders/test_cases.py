@@ -32,7 +32,7 @@ class Alarms:
         async def read(request: Request) -> tuple[int, int]:
             return request.own.state, request.own.checkpoints
 
-        @self.keys.on_reminder("ring")
+        @self.keys.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             self.begun.append(reminder)
             self.times.append(trio.current_time())

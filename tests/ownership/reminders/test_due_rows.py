@@ -18,7 +18,7 @@ async def node_with_overdue_rows(cluster, count, **settings):
     async def plan(request: Request) -> None:
         await request.own.remind("ring", after=1)
 
-    @keys.on_reminder("ring")
+    @keys.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         await trio.sleep(1)
         done.append(request.key)

@@ -99,7 +99,7 @@ async def test_reminders_that_one_attempt_sets_for_the_same_moment_have_differen
     async def subscribe(request: Request) -> None:
         await request.own.remind("charge", after=0)
 
-    @accounts.on_reminder("charge")
+    @accounts.on_reminder("charge", once=False)
     async def charge(request: Request, reminder: Reminder) -> None:
         ids.append(reminder.call_id)
         for seat in () if reminder.id else (1, 2):

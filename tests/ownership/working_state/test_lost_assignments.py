@@ -57,7 +57,7 @@ async def test_a_reminder_is_reported_but_not_the_assignment_of_a_whole_state(cl
         request.own.state = Post()
         await request.own.remind("rename", after=1)
 
-    @posts.on_reminder("rename")
+    @posts.on_reminder("rename", once=False)
     async def rename(request: Request, reminder: Reminder) -> None:
         request.own.title = "Tea"
 

@@ -477,7 +477,7 @@ async def test_the_index_follows_a_state_that_replaces_an_unreadable_one(cluster
     await old.started.drain()
     order = plain_class(str, "")
     program = Program(order, find_by=["visits"])
-    program.keys.on_reminder("look")(look)
+    program.keys.on_reminder("look", once=False)(look)
     await program.start(cluster)
     await trio.sleep(600)
     await program.call("once", lambda own: own.remind("look", after=86_400))

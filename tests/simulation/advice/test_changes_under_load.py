@@ -66,7 +66,7 @@ class Mail:
         async def post(request: Request, to: str, text: str, *, token: str = "", user: str = "") -> None:
             await boxes.of(request).remind("send", after=0, data=(to, kind(text=text)))
 
-        @boxes.on_reminder("send", shared=shared)
+        @boxes.on_reminder("send", once=False, shared=shared)
         async def send(request: Request, reminder: Reminder[tuple[str, kind]]) -> None:
             to, letter = reminder.data
             await request.node.call(receive, to, letter, token="t1")
@@ -305,7 +305,7 @@ async def test_an_erasure_cancels_and_deletes_the_child_runs_that_the_key_rememb
         shop.customers.of(request).state.orders.append(order_id)
         await shop.customers.of(request).remind("deliver", after=0, id=order_id, data="12 Elm Street")
 
-    @shop.customers.on_reminder("deliver")
+    @shop.customers.on_reminder("deliver", once=False)
     async def start_delivery(request: Request, reminder: Reminder[str]) -> None:
         await deliver.start(request.node, reminder.id, request.key_text, reminder.data)
 

@@ -126,7 +126,7 @@ async def test_a_late_charge_with_an_id_keeps_its_key_from_expiring_and_changes_
         bills.of(request).state.append(reminder.data)
         await provider.charge(reminder.call_id, reminder.data)
 
-    @bills.on_reminder("report")
+    @bills.on_reminder("report", once=False)
     async def report(request: Request, _reminder: Reminder) -> None:
         totals[request.key_text] = list(bills.of(request).state)
 

@@ -253,7 +253,7 @@ async def test_a_reminder_starts_a_run_with_its_write_and_a_handler_that_raises_
             raise ValueError("no such customer")
         await own.remind("renew", after=0, id=run_id, data=run_id)
 
-    @shop.balances.on_reminder("renew")
+    @shop.balances.on_reminder("renew", once=False)
     async def renew(request: Request, reminder: Reminder) -> None:
         own = shop.balances.of(request)
         own.state += 30

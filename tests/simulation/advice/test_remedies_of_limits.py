@@ -35,7 +35,7 @@ async def test_a_debit_that_a_quiet_key_has_refused_is_tried_again_and_counts_on
     async def bill(request: Request) -> None:
         await request.own.remind("collect", after=0)
 
-    @keys.on_reminder("collect")
+    @keys.on_reminder("collect", once=False)
     async def collect(request: Request, reminder: Reminder) -> None:
         if await request.node.call(debit, "wallet"):
             return

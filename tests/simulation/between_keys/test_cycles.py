@@ -28,7 +28,7 @@ class Chat:
         async def post(request: Request, to: list[str], limit: float = math.inf) -> None:
             await inboxes.of(request).remind("deliver", data=(to, limit), after=0)
 
-        @inboxes.on_reminder("deliver")
+        @inboxes.on_reminder("deliver", once=False)
         async def deliver(request: Request, reminder: Reminder[tuple[list[str], float]]) -> None:
             self.attempts[request.key].append(trio.current_time())
             await send(request, *reminder.data)
@@ -232,7 +232,7 @@ class Shop:
         async def plan(request: Request, fails: int = 0) -> None:
             await keys.of(request).remind("refresh", data=fails, after=0)
 
-        @keys.on_reminder("refresh")
+        @keys.on_reminder("refresh", once=False)
         async def refresh(request: Request, reminder: Reminder[int]) -> None:
             self.attempts.append(trio.current_time())
             self.begun.value += 1

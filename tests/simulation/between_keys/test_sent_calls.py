@@ -51,7 +51,7 @@ class Post:
         async def read(request: Request) -> int:
             return senders.of(request).state
 
-        @senders.on_reminder("ring")
+        @senders.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             self.reminded.append(reminder.late)
 

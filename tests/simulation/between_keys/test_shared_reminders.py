@@ -205,7 +205,7 @@ async def test_a_reminder_of_the_same_name_in_other_keys_keeps_its_own_options(c
         await counters.of(request).remind("send", after=0)
         return counters.of(request).state
 
-    @counters.on_reminder("send")
+    @counters.on_reminder("send", once=False)
     async def send(request: Request, reminder: Reminder) -> None:
         counters.of(request).state += 1
 
@@ -235,7 +235,7 @@ async def test_a_sale_waits_while_a_reminder_empties_the_till(cluster):
         tills.of(request).state += cents
         await tills.of(request).remind("flush", after=1)
 
-    @tills.on_reminder("flush")
+    @tills.on_reminder("flush", once=False)
     async def flush(request: Request, reminder: Reminder) -> None:
         await request.node.call(deposit, "bank", tills.of(request).state)
         tills.of(request).state = 0
@@ -263,7 +263,7 @@ async def test_a_reminder_has_its_turn_before_it_reads_its_state(cluster):
         holds.of(request).state = "held"
         await holds.of(request).remind("expire", after=0)
 
-    @holds.on_reminder("expire")
+    @holds.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         await request.node.call(free, "seat")
         holds.of(request).state = "expired"

@@ -201,7 +201,7 @@ class Program(Instrument):
         keyed, flows = Service("keyed"), Workflows("flows")
         states = keyed.own_keys(int, initial=initial, replicas=0)
 
-        @states.on_reminder("ring")
+        @states.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             await self.visit("reminder")
 

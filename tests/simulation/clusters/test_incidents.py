@@ -400,7 +400,7 @@ async def late_reminders(prometheus, tasks, *, keys, durable=False):
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 
-    @carts.keys.on_reminder("expire")
+    @carts.keys.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         await trio.sleep(20)
 
@@ -464,7 +464,7 @@ async def paused_work(prometheus, tasks, *, minutes):
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 
-    @carts.keys.on_reminder("expire")
+    @carts.keys.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         pass
 
@@ -493,7 +493,7 @@ async def deadly_reminder(prometheus, tasks):
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 
-    @carts.keys.on_reminder("expire")
+    @carts.keys.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         began.send_nowait(None)
         await trio.sleep_forever()

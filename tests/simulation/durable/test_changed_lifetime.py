@@ -34,7 +34,7 @@ class Program:
             if remind_in:
                 await own(request).remind("greet", after=remind_in)
 
-        @sessions.on_reminder("greet")
+        @sessions.on_reminder("greet", once=False)
         async def greet(request: Request, reminder: Reminder) -> None:
             pass
 

@@ -33,7 +33,7 @@ class Links:
                 yield links.of(request).state
                 await trio.sleep(10 * MINUTE)
 
-        @links.on_reminder("ring")
+        @links.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             pass
 

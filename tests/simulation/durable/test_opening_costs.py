@@ -39,7 +39,7 @@ class Alarms:
             await trio.sleep(seconds)
 
         for name in names:
-            keys.on_reminder(name)(ring)
+            keys.on_reminder(name, once=False)(ring)
         self._plan, self.add, self.look = plan, add, look
 
     async def plan(self, member, keys, name, *, after):

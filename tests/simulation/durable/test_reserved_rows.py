@@ -62,7 +62,7 @@ def ticker(*, again: float, work: float):
     app, attempts = Service("ticker"), []
     counts = app.own_keys(int, durable=True)
 
-    @counts.on_reminder("tick")
+    @counts.on_reminder("tick", once=False)
     async def tick(request: Request, _reminder: Reminder) -> None:
         attempts.append(times := [trio.current_time(), math.inf])
         try:
@@ -162,8 +162,8 @@ async def test_ends_attempt_saves_a_commit_but_only_the_running_reminder_gives_u
     app = Service("ticker")
     counts = app.own_keys(int, durable=True)
 
-    @counts.on_reminder("tick")
-    @counts.on_reminder("other")
+    @counts.on_reminder("tick", once=False)
+    @counts.on_reminder("other", once=False)
     async def tick(request: Request, _reminder: Reminder) -> None:
         await request.own.remind(name, after=3600, ends_attempt=True)
         due_in.append(cluster.database.rows["ticker", b"k"].due_in)

@@ -69,7 +69,7 @@ async def test_a_returned_node_runs_the_reminder_that_another_owner_has_set(clus
         if reminds:
             await request.own.remind("ship", after=20)
 
-    @orders.on_reminder("ship")
+    @orders.on_reminder("ship", once=False)
     async def ship(_request: Request, reminder: Reminder) -> None:
         late.append(round(reminder.late))
 

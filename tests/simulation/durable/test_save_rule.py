@@ -135,7 +135,7 @@ class Program:
         async def reminder(request: Request) -> None:
             await request.own.remind("later", after=0)
 
-        @keys.on_reminder("later")
+        @keys.on_reminder("later", once=False)
         async def later(request: Request, _reminder: Reminder) -> None:
             if not self.changed[Case(*request.key.split())].is_set():
                 await plain(request)

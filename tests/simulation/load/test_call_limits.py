@@ -240,7 +240,7 @@ def test_reminders_pass_a_block():
     work, reminded = Work(), trio.Event()
     keys = work.service.own_keys(int, replicas=0)
 
-    @keys.on_reminder("ring")
+    @keys.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         reminded.set()
 

@@ -27,13 +27,13 @@ class Jobs:
         async def count(request: Request) -> None:
             keys.of(request).state += 1
 
-        @keys.on_reminder("job")
+        @keys.on_reminder("job", once=False)
         async def job(request: Request, reminder: Reminder) -> None:
             self.begun.append(trio.current_time())
             await work(request, reminder)
             self.done.append(request.key)
 
-        @keys.on_reminder("tick")
+        @keys.on_reminder("tick", once=False)
         async def tick(request: Request, reminder: Reminder) -> None:
             self.delays.append(reminder.late)
 

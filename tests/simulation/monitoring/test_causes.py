@@ -75,7 +75,7 @@ async def plan(request: Request) -> None:
     await texts.of(request).remind("mail", data="MARK-reminder", after=1)
 
 
-@texts.on_reminder("mail")
+@texts.on_reminder("mail", once=False)
 async def mail(request: Request, reminder: Reminder[str]) -> None:
     await trio.sleep_forever()
 

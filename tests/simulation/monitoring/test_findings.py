@@ -172,7 +172,7 @@ async def test_a_failing_reminder_stays_a_finding_between_its_attempts_until_it_
     async def post(request: Request) -> None:
         await outboxes.of(request).remind("send", after=1)
 
-    @outboxes.on_reminder("send")
+    @outboxes.on_reminder("send", once=False)
     async def send(request: Request, reminder: Reminder) -> None:
         if request.key in broken:
             raise RuntimeError

@@ -80,7 +80,7 @@ class BusyProgram:
             await counts.of(request).remind("mail", after=1)
             return counts.of(request).state
 
-        @counts.on_reminder("mail")
+        @counts.on_reminder("mail", once=False)
         async def mail(request: Request, reminder: Reminder) -> None:
             await trio.sleep(4)
 

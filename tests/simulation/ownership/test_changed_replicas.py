@@ -35,7 +35,7 @@ class Carts:
         async def get(request: Request) -> str:
             return carts.of(request).state
 
-        @carts.on_reminder("buy")
+        @carts.on_reminder("buy", once=False)
         async def buy(request: Request, reminder: Reminder) -> None:
             self.reminded.append(request.key)
 

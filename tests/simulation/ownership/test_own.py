@@ -350,7 +350,7 @@ def test_a_checkpoint_of_a_block_keeps_the_reminders_and_the_answers_of_the_key(
             await own.remind("renew", after=20)
             return own.state
 
-        @owned.on_reminder("renew")
+        @owned.on_reminder("renew", once=False)
         async def renew(request: Request, reminder: Reminder) -> None:
             renewed.append(owned.of(request).state)
 

@@ -26,7 +26,7 @@ async def test_a_look_at_a_missing_key_creates_none_and_its_answer_is_remembered
             await store.slots.of(request).remind("fill", after=1)
         return store.of(request).exists
 
-    @store.slots.on_reminder("fill")
+    @store.slots.on_reminder("fill", once=False)
     async def fill(request: Request, reminder: Reminder) -> None:
         await store.of(request).put(1)
 

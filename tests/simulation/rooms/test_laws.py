@@ -73,7 +73,7 @@ class Program:
         async def act(request: Request) -> None:
             await self.act(request.own)
 
-        @keys.on_reminder("act")
+        @keys.on_reminder("act", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             await self.act(request.own)
 
@@ -252,7 +252,7 @@ class Hotel:
         async def delete(request: Request) -> None:
             await request.own.delete()
 
-        keys.on_reminder("reminder")(ring)
+        keys.on_reminder("reminder", once=False)(ring)
         keys.on_reminder("shared_reminder", shared=True)(ring)
         functions = dict.fromkeys(EVERYONE, stay) | {"read": read, "delete": delete}
         functions |= {"stream": stream, "shared_stream": stream, "reminder": remind, "shared_reminder": remind}

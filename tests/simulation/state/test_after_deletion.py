@@ -28,7 +28,7 @@ class Games:
             pass
 
         if has_reminder:
-            self.keys.on_reminder("clock")(clock)
+            self.keys.on_reminder("clock", once=False)(clock)
         self.join, self.show = join, show
 
     async def start(self, cluster):

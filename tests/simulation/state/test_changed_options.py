@@ -74,7 +74,7 @@ class Program:
         async def pass_on(request: Request, to: str, cents: int) -> None:
             await accounts.of(request).send(put, to, cents)
 
-        @accounts.on_reminder("work")
+        @accounts.on_reminder("work", once=False)
         async def work(request: Request, reminder: Reminder) -> None:
             self.reminding[request.node.name] += 1
             self.most_reminding = max(self.most_reminding, self.reminding[request.node.name])

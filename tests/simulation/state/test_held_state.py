@@ -220,7 +220,7 @@ async def test_a_follower_that_only_reads_outlasts_an_invalid_state_and_a_deleti
 async def test_a_reminder_that_has_given_its_turn_back_runs_again_if_its_object_was_replaced(cluster):
     bank = Bank(IndexedAccount, one_at_a_time=True)
 
-    @bank.accounts.on_reminder("due")
+    @bank.accounts.on_reminder("due", once=False)
     async def due(request: Request, reminder: Reminder) -> None:
         own = bank.accounts.of(request)
         account = own.state
@@ -289,7 +289,7 @@ async def test_a_call_waits_for_a_reminder_although_the_calls_of_its_key_overlap
 async def test_a_reminder_whose_key_was_deleted_stores_nothing(cluster, last_act, acts, left, caplog):
     bank = Bank()
 
-    @bank.accounts.on_reminder("due")
+    @bank.accounts.on_reminder("due", once=False)
     async def due(request: Request, reminder: Reminder) -> None:
         bank.runs["due"] += 1
         own = bank.accounts.of(request)
@@ -335,7 +335,7 @@ async def test_a_reminder_that_has_paid_does_not_pay_again_because_it_was_set_an
 async def test_a_due_reminder_of_a_cancelled_write_is_stored_when_its_key_is_idle(cluster):
     bank = Bank(idle=1)
 
-    @bank.accounts.on_reminder("due")
+    @bank.accounts.on_reminder("due", once=False)
     async def due(request: Request, reminder: Reminder) -> None:
         bank.runs["due"] += 1
 

@@ -20,7 +20,7 @@ async def test_hung_reminders_give_up_their_slots_unless_the_bound_was_chosen(cl
     async def add(request: Request) -> None:
         await devices.of(request).remind("poll", after=1)
 
-    @devices.on_reminder("poll")
+    @devices.on_reminder("poll", once=False)
     async def poll(request: Request, reminder: Reminder) -> None:
         keys.add(request.key)
         await trio.sleep_forever()

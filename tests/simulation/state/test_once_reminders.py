@@ -47,7 +47,7 @@ class Bank:
             await then(request, reminder)
             return object()  # a result is ignored, also one that could not be stored
 
-        @accounts.on_reminder("letter")
+        @accounts.on_reminder("letter", once=False)
         async def letter(request: Request, reminder: Reminder) -> None:
             self.ran.append("letter")
 

@@ -50,7 +50,7 @@ class Seats:
             for number in range(count):
                 await shows.of(request).remind(f"plain {number}", after=after)
 
-        @shows.on_reminder("hold")
+        @shows.on_reminder("hold", once=False)
         async def expire(request: Request, reminder: Reminder[Hold]) -> None:
             self.ran.append(reminder)
 
@@ -130,7 +130,7 @@ class Auction:
         async def bids(request: Request) -> list[int]:
             return lots.of(request).state
 
-        @lots.on_reminder("announce")
+        @lots.on_reminder("announce", once=False)
         async def announce(request: Request, reminder: Reminder[int]) -> None:
             self.call_ids[reminder.data].add(reminder.call_id)
             self.attempts[reminder.data] += 1

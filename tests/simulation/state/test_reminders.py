@@ -50,7 +50,7 @@ class Links:
         async def read(request: Request) -> int:
             return self.links.of(request).state
 
-        @self.links.on_reminder("renew")
+        @self.links.on_reminder("renew", once=False)
         async def renew(request: Request, reminder: Reminder) -> None:
             key, rng = str(request.key), dice("work", current_seed(), request.key, reminder.attempt)
             self.began[key, reminder.attempt] += 1
@@ -133,7 +133,7 @@ class Long:
         async def call(request: Request) -> None:
             await trio.sleep_forever()
 
-        @self.owned.on_reminder("work")
+        @self.owned.on_reminder("work", once=False)
         async def work(_request: Request, _reminder: Reminder) -> None:
             self.began.append(trio.current_time())
             await trio.sleep_forever()

@@ -28,8 +28,8 @@ async def test_a_reminder_whose_handler_only_other_keys_have_holds_up_no_other(c
     async def note(request: Request, reminder: Reminder) -> None:
         ran.append(reminder.name)
 
-    trials.on_reminder("nudge")(note)
-    accounts.on_reminder("charge")(note)
+    trials.on_reminder("nudge", once=False)(note)
+    accounts.on_reminder("charge", once=False)(note)
 
     @app.on("subscribe", once=True)
     async def subscribe(request: Request) -> None:
@@ -53,7 +53,7 @@ class Bank:
         self.sums_at_beginning = []
         self.rung = []
 
-        @keys.on_reminder("watch")
+        @keys.on_reminder("watch", once=False)
         async def watch(request: Request, reminder: Reminder) -> None:
             self.sums_at_beginning.append(request.own.state["ada"] + request.own.state["bob"])
             with trio.move_on_after(1):
@@ -166,7 +166,7 @@ class Shows:
         self.app = Service("shows")
         keys = self.app.own_keys(int, **{"replicas": 0} | options)
 
-        @keys.on_reminder("release")
+        @keys.on_reminder("release", once=False)
         async def release(request: Request, reminder: Reminder) -> None:
             pass
 

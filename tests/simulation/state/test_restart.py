@@ -56,14 +56,14 @@ class Shop:
             yield 0
             await trio.sleep_forever()
 
-        @keys.on_reminder("pay")
+        @keys.on_reminder("pay", once=False)
         async def pay(request: Request, reminder: Reminder) -> None:
             self.hung.append(trio.current_time())
             await request.node.call(debit, "ada", 100)
             if reminder.attempt == 1:
                 await trio.sleep_forever()
 
-        @keys.on_reminder("print")
+        @keys.on_reminder("print", once=False)
         async def print_(request: Request, reminder: Reminder) -> None:
             self.hung.append(reminder.attempt)
             keys.of(request).state += 10 * reminder.attempt
@@ -71,7 +71,7 @@ class Shop:
                 with trio.CancelScope(shield=True, relative_deadline=100):  # as `to_thread.run_sync` waits
                     await self.thread_ended.wait()
 
-        @keys.on_reminder("mail")
+        @keys.on_reminder("mail", once=False)
         async def mail(request: Request, reminder: Reminder) -> None:
             self.mailed.append(reminder.id)
 

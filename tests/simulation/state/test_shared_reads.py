@@ -137,7 +137,7 @@ def test_the_log_advises_shared_for_a_reminder_that_keeps_others_waiting(seed: i
     async def set_alarm(request: Request) -> None:
         await keys.of(request).remind("ring", after=0)
 
-    @keys.on_reminder("ring")
+    @keys.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         await trio.sleep(5)
 
@@ -165,7 +165,7 @@ def test_reminders_that_call_each_other_s_keys_get_on_with_a_time_limit(seed, ca
     async def pair(request: Request, other: str) -> None:
         await counts.of(request).remind("report", data=other, after=1)
 
-    @counts.on_reminder("report")
+    @counts.on_reminder("report", once=False)
     async def report(request: Request, reminder: Reminder[str]) -> None:
         await trio.sleep(0.5)  # until the other reminder has its turn, too
         await request.node.within(5).call(add, reminder.data, 1)

@@ -48,7 +48,7 @@ class Texts:
 
         self.reminded: set[str | bytes | None] = set()
 
-        @self.owned.on_reminder("look")
+        @self.owned.on_reminder("look", once=False)
         async def look(request: Request, reminder: Reminder) -> None:
             assert reminder.late < 30
             self.reminded.add(request.key)

@@ -297,7 +297,7 @@ async def test_a_transaction_defers_the_writes_of_the_own_of_its_room(cluster, w
 
     program = Program(room=True, one_at_a_time=has_turns)
 
-    @program.keys.on_reminder("ring")
+    @program.keys.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         request.own.state.notes.append("rung")
 

@@ -82,7 +82,7 @@ async def later(request: Request, user: User, age: int) -> None:
     await notes.of(request).remind("note", data=user, after=1)
 
 
-@notes.on_reminder("note")
+@notes.on_reminder("note", once=False)
 async def note(request: Request, reminder: Reminder[User]) -> None:
     notes.of(request).state.append(reminder.data)
 

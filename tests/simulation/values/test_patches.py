@@ -58,7 +58,7 @@ async def test_the_data_of_a_reminder_keeps_them_too(cluster):
     kind, app, seen = new_model(), Service("users"), []
     users = app.own_keys(int, durable=True)
 
-    @users.on_reminder("sync")
+    @users.on_reminder("sync", once=False)
     async def sync(request: Request, reminder: Reminder[kind]) -> None:
         seen.append(reminder.data.model_dump(exclude_unset=True))
 

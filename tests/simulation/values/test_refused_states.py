@@ -69,7 +69,7 @@ async def spoil_later(request: Request) -> None:
     await lots.of(request).remind("spoil", after=0)
 
 
-@lots.on_reminder("spoil")
+@lots.on_reminder("spoil", once=False)
 async def spoil_in_reminder(request: Request, reminder: Reminder) -> None:
     attempts.append(reminder.attempt)
     if reminder.attempt < 5:

@@ -84,7 +84,7 @@ def with_records(kind):
 def with_reminder(kind):
     app = Service("billing")
 
-    @app.own_keys(int, durable=True).on_reminder("bill")
+    @app.own_keys(int, durable=True).on_reminder("bill", once=False)
     async def bill(request: Request, reminder: Reminder[kind]) -> None: ...
 
     return app

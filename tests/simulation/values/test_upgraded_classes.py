@@ -42,7 +42,7 @@ def everything(deploy):
     async def later(request: Request, value: wallet) -> None:
         await paid.of(request).remind("pay", data=value, after=60)
 
-    @paid.on_reminder("pay")
+    @paid.on_reminder("pay", once=False)
     async def pay(request: Request, reminder: Reminder[wallet]) -> None:
         paid.of(request).state.append(reminder.data)
 

@@ -100,7 +100,7 @@ async def test_all_attempts_of_a_reminder_get_the_value_that_was_drawn_for_the_f
         async def place(request: Request) -> None:
             await carts.of(request).remind("pay", after=30, data=kind(100))
 
-        @carts.on_reminder("pay")
+        @carts.on_reminder("pay", once=False)
         async def pay(request: Request, reminder: Reminder[kind]) -> None:
             seen.append(reminder.data)
             await trio.sleep_forever()

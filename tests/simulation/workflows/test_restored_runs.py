@@ -140,7 +140,7 @@ async def test_runs_that_keys_and_reminders_in_the_backup_start_keep_their_step_
         await payments.pay.start(carts.of(request), f"order of {request.key}", {"tea", "milk"})
         await carts.of(request).remind("fee", after=1)
 
-    @carts.on_reminder("fee")
+    @carts.on_reminder("fee", once=False)
     async def fee(request: Request, reminder: Reminder) -> None:
         await payments.pay.start(request.node, f"fee of {request.key}")
 
@@ -202,7 +202,7 @@ async def test_a_reminder_that_saves_its_progress_and_starts_an_equal_run_pays_a
     async def move_in(request: Request) -> None:
         await months_paid.of(request).remind("pay", after=0)
 
-    @months_paid.on_reminder("pay")
+    @months_paid.on_reminder("pay", once=False)
     async def pay_arrears(request: Request, reminder: Reminder) -> None:
         own = months_paid.of(request)
         await payments.pay_if_approved.start(request.node, "rent")

@@ -343,7 +343,7 @@ async def test_at_once_bounds_the_runs_of_a_node_and_delays_no_reminder_of_anoth
     async def hold(request: Request) -> None:
         await holds.of(request).remind("expire", after=15)
 
-    @holds.on_reminder("expire")
+    @holds.on_reminder("expire", once=False)
     async def expire(request: Request, reminder) -> None:
         late.append(reminder.late)
 

@@ -74,7 +74,7 @@ async def later(request: Request) -> None:
     await stock.of(request).remind("count", after=1)
 
 
-@stock.on_reminder("count")
+@stock.on_reminder("count", once=False)
 async def count(request: Request, reminder: Reminder) -> None:
     stock.of(request).state = len(request.caller)
 

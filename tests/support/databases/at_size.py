@@ -55,7 +55,7 @@ async def pay(request: Request) -> None:
     accounts.of(request).state.cents += 1
 
 
-@accounts.on_reminder("bill")
+@accounts.on_reminder("bill", once=False)
 async def bill(request: Request, reminder: Reminder) -> None:
     raise AssertionError("the nodes are paused")
 

@@ -71,7 +71,7 @@ class Pages(Service):
         async def plan(request: Request, after: float) -> None:
             await pages.of(request).remind("ring", after=after)
 
-        @pages.on_reminder("ring")
+        @pages.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             on_reminder(request.key_text)
 

@@ -36,7 +36,7 @@ async def status(request: Request) -> None:
     carts.of(request).state.text = "a handler with the name of one of workflows"
 
 
-@carts.on_reminder("mail")
+@carts.on_reminder("mail", once=False)
 async def mail(request: Request, reminder: Reminder[str]) -> None:
     pass
 

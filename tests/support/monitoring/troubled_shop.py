@@ -26,7 +26,7 @@ async def announce(request: Request, text: str) -> None:
     await halls.of(request).remind("doors", data=text, after=3600)
 
 
-@halls.on_reminder("doors")
+@halls.on_reminder("doors", once=False)
 async def open_doors(request: Request, reminder: Reminder[str]) -> None:
     pass
 

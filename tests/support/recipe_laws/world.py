@@ -99,7 +99,7 @@ class World:
             keys.of(request).state += 1
             await keys.of(request).remind("ship", after=0.05)
 
-        @keys.on_reminder("ship")
+        @keys.on_reminder("ship", once=False)
         async def ship(request: Request, reminder: Reminder) -> None:
             self.effects[request.key] += 1
 

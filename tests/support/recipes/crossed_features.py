@@ -71,7 +71,7 @@ class Shop(Service):
             await baskets.of(request).remind("deliver", id=item.name, data=item, after=0)
             await baskets.of(request).remind("deliver", id=f"{item.name} again", data=item, after=86_400)
 
-        @baskets.on_reminder("deliver")
+        @baskets.on_reminder("deliver", once=False)
         async def deliver(request: Request, reminder: Reminder[Item]) -> None:
             baskets.of(request).state.items.append(reminder.data)
 

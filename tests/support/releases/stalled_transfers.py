@@ -75,6 +75,6 @@ async def order(request: Request) -> None:
     await orders.of(request).remind("move", after=0)
 
 
-@orders.on_reminder("move")
+@orders.on_reminder("move", once=False)
 async def move_later(request: Request, reminder: Reminder) -> None:
     await move(request.node, request.key)

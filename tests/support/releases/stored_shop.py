@@ -179,12 +179,12 @@ async def plan(request: Request) -> None:
         await own.remind("pay", after=0, data="payee")
 
 
-@accounts.on_reminder("renew")
+@accounts.on_reminder("renew", once=False)
 async def renew(request: Request, reminder: Reminder[str]) -> None:
     accounts.of(request).state.done.append(f"renewed {reminder.data}")
 
 
-@accounts.on_reminder("pay")
+@accounts.on_reminder("pay", once=False)
 async def pay(request: Request, reminder: Reminder[str]) -> None:
     await request.node.call(credit, reminder.data, reminder.call_id)
     if IS_WRITING:
@@ -197,7 +197,7 @@ async def order_crash(request: Request) -> None:
     await accounts.of(request).remind("crash", after=0.5, data="survived")
 
 
-@accounts.on_reminder("crash")
+@accounts.on_reminder("crash", once=False)
 async def crash(request: Request, reminder: Reminder[str]) -> None:
     if IS_WRITING:
         os._exit(0)
@@ -402,7 +402,7 @@ if RELEASE >= 16:
         for patch in PATCHES:
             await senders.of(request).remind("patch", after=0, data=patch)
 
-    @senders.on_reminder("patch")
+    @senders.on_reminder("patch", once=False)
     async def apply_patch(request: Request, reminder: Reminder[Patch]) -> None:
         if IS_WRITING:  # so the first is due after those behind it
             raise ConnectionError("the list is closed")

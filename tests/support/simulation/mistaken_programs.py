@@ -162,7 +162,7 @@ class InReminder(Place):
     def declare(self):
         super().declare()
 
-        @self.keys.on_reminder("later")
+        @self.keys.on_reminder("later", once=False)
         async def later(request: Request, _reminder: Reminder) -> None:
             self.keys.of(request).state = await self.mistake.make(request.key)
 

@@ -71,7 +71,7 @@ class AuditedRecords:
             await append(request, number)
             await trio.sleep_forever()
 
-        @ledgers.on_reminder("job")
+        @ledgers.on_reminder("job", once=False)
         async def job(request: Request, reminder: Reminder) -> None:
             await trio.sleep(0.3)
 

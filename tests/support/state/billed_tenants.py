@@ -24,7 +24,7 @@ async def wait_billed(request: Request) -> None:
             return
 
 
-@cents_of.on_reminder("bill")
+@cents_of.on_reminder("bill", once=False)
 async def bill(request: Request, reminder: Reminder) -> None:
     await request.node.call(add, "income", 1)
     cents_of.of(request).state += 1

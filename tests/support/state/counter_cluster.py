@@ -194,7 +194,7 @@ async def fail_one(cluster: SimCluster, among: Sequence[SimNode] | None = None) 
 def add_reminder(service, owned):
     """Give a service a reminder that does nothing, and return the handler that sets it."""
 
-    @owned.on_reminder("ring")
+    @owned.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         pass
 

@@ -39,7 +39,7 @@ async def order(request: Request, name: str, *, is_insured: bool = False) -> Non
         await fee.start(own, f"insurance of {name}")
 
 
-@wallets.on_reminder("charge")
+@wallets.on_reminder("charge", once=False)
 async def charge(request: Request, reminder: Reminder) -> None:
     await charge_at_provider(reminder.id, reminder.call_id)
     wallets.of(request).state.unpaid.remove(reminder.id)

@@ -63,7 +63,7 @@ class Chats:
         async def run(request: Request, script: str):
             return await scripts[script](chats.of(request), messages and messages.of(request))
 
-        @chats.on_reminder("job")
+        @chats.on_reminder("job", once=False)
         async def job(request: Request, reminder: Reminder) -> None:
             await run(request, "job")
 

@@ -87,4 +87,4 @@ class DurableCounters:
                 run.has_ended = True
 
         if reminders:
-            counters.on_reminder("job")(run_job)
+            counters.on_reminder("job", once=False)(run_job)

@@ -125,11 +125,11 @@ class Game:
             self.channel = channel
             await self.handler(channel.request)
 
-        @keys.on_reminder("work")
+        @keys.on_reminder("work", once=False)
         async def work(request: Request, reminder: Reminder) -> None:
             await self.handler(request)
 
-        @keys.on_reminder("ring")
+        @keys.on_reminder("ring", once=False)
         async def ring(request: Request, reminder: Reminder) -> None:
             rooms.of(request).guests.append(-1)
 

@@ -51,7 +51,7 @@ class Shop:
         async def place(request: Request) -> None:
             await self.progress.of(request).remind("pay", after=0)
 
-        @self.progress.on_reminder("pay")
+        @self.progress.on_reminder("pay", once=False)
         async def pay(request: Request, reminder: Reminder) -> None:
             await self.work(request, reminder)
             self.finished[request.key] += 1

@@ -34,7 +34,7 @@ def declare(kind=Order, **options):
     async def items(request: Request) -> list[str]:
         return orders.of(request).state.items
 
-    @orders.on_reminder("cancel")
+    @orders.on_reminder("cancel", once=False)
     async def cancel(request: Request, reminder: Reminder) -> None:
         orders.of(request).state.items = [f"cancelled: {reminder.data['why']}"]
 

@@ -15,7 +15,7 @@ def make_alarms(*, takes=0.0, **options):
     async def plan(request: Request, after: float) -> None:
         await alarms.of(request).remind("ring", after=after)
 
-    @alarms.on_reminder("ring")
+    @alarms.on_reminder("ring", once=False)
     async def ring(request: Request, reminder: Reminder) -> None:
         delays.setdefault(request.key, reminder.late)
         await trio.sleep(takes)

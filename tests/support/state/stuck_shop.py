@@ -36,7 +36,7 @@ async def wait_sent(request: Request) -> int:
     return count
 
 
-@sent.on_reminder("mail")
+@sent.on_reminder("mail", once=False)
 async def mail(request: Request, reminder: Reminder[str]) -> None:
     if await trio.Path(reminder.data).exists():
         os._exit(1)

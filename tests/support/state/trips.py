@@ -56,7 +56,7 @@ class Trips:
         async def end(request: Request) -> None:
             await trips.of(request).delete()
 
-        @trips.on_reminder("pay")
+        @trips.on_reminder("pay", once=False)
         async def pay(request: Request, reminder: Reminder) -> None:
             self.reminded.append(trips.of(request).exists)
 

@@ -88,7 +88,7 @@ def service_with(check):
         await carts.of(request).remind("later", after=0)
         await check(here)
 
-    @carts.on_reminder("later")
+    @carts.on_reminder("later", once=False)
     async def later(request: Request, reminder: Reminder[None]) -> None:
         await check("reminder")
 

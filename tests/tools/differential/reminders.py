@@ -18,7 +18,7 @@ from tests.tools.differential import open_cluster_without_jitter
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-KINDS = {"plain": {}, "once": {"once": True}, "shared": {"shared": True}}
+KINDS = {"plain": {"once": False}, "once": {"once": True}, "shared": {"shared": True}}
 KEYS = ["a", "b", "c", "d"]
 
 

@@ -69,7 +69,7 @@ async def test_a_swallowed_error(cluster, mended):
             if mended:
                 await app.numbers.of(request).remind("grant", after=8)
 
-    @app.numbers.on_reminder("grant")
+    @app.numbers.on_reminder("grant", once=False)
     async def grant_later(request: Request, reminder: Reminder) -> None:
         await grant(request)
 
@@ -93,7 +93,7 @@ async def test_an_old_update_that_arrives_last(cluster, mended):
         own.state += 1
         await own.remind("show", data=own.state, after=0)
 
-    @app.numbers.on_reminder("show")
+    @app.numbers.on_reminder("show", once=False)
     async def publish(request: Request, reminder: Reminder[int]) -> None:
         await request.node.call(show, "hall", reminder.data)
 
@@ -171,7 +171,7 @@ async def test_a_reminder_that_gives_up_after_its_effect(cluster, mended):
     async def apply(request: Request) -> None:
         await app.numbers.of(request).remind("enrol", after=0.2)
 
-    @app.numbers.on_reminder("enrol")
+    @app.numbers.on_reminder("enrol", once=False)
     async def enrol(request: Request, reminder: Reminder) -> None:
         try:
             await request.node.call(courses.book, "logic", request.key)
@@ -196,7 +196,7 @@ async def test_a_lost_cast(cluster, mended):
     async def raise_alarm(request: Request) -> None:
         await app.numbers.of(request).remind("page", after=0.3)
 
-    @app.numbers.on_reminder("page")
+    @app.numbers.on_reminder("page", once=False)
     async def page(request: Request, reminder: Reminder) -> None:
         if mended:
             await request.node.call(pagers.change, "ada", 1)
@@ -301,7 +301,7 @@ async def test_keys_that_wait_for_each_other(cluster, mended):
         else:
             await request.node.call(app.change, friend, 1)
 
-    @app.numbers.on_reminder("deliver")
+    @app.numbers.on_reminder("deliver", once=False)
     async def deliver(request: Request, reminder: Reminder[str]) -> None:
         await request.node.within(1).call(app.change, reminder.data, 1)
 
@@ -365,7 +365,7 @@ async def test_a_timer_that_stays_on_its_node(cluster, mended):
     async def is_on(request: Request) -> bool:
         return lights.of(request).state
 
-    @lights.on_reminder("off")
+    @lights.on_reminder("off", once=False)
     async def switch_off(request: Request, reminder: Reminder) -> None:
         lights.of(request).state = False
 

@@ -303,7 +303,7 @@ async def test_a_repeated_update_that_overwrites_a_newer_one(cluster, mended):
         own.state += 1
         await own.remind("announce", data=(own.state, gate), after=0)
 
-    @versions.on_reminder("announce")
+    @versions.on_reminder("announce", once=False)
     async def announce(request: Request, reminder: Reminder[tuple[int, str]]) -> None:
         await request.node.within(1).call(display, "hall", *reminder.data)
 
@@ -322,7 +322,7 @@ async def test_a_mark_of_work_in_progress_that_outlives_a_crash(cluster, mended)
     async def order(request: Request) -> None:
         await stages.of(request).remind("pack", after=0.5)
 
-    @stages.on_reminder("pack")
+    @stages.on_reminder("pack", once=False)
     async def pack(request: Request, reminder: Reminder) -> None:
         own = stages.of(request)
         if mended or own.state != "packing":

@@ -86,7 +86,7 @@ async def test_two_reminders_that_assign_one_courier(cluster, mended):
     async def post(request: Request) -> None:
         await carriers.of(request).remind("assign", after=0)
 
-    @carriers.on_reminder("assign")
+    @carriers.on_reminder("assign", once=False)
     async def assign(request: Request, reminder: Reminder) -> None:
         parcel = request.key_text
         if mended:

@@ -74,7 +74,7 @@ async def crash_between_calls(cluster, *, mended):
             await own.remind("credit", data=then, after=0)
         return own.state
 
-    @accounts.on_reminder("credit")
+    @accounts.on_reminder("credit", once=False)
     async def credit(request: Request, reminder: Reminder[str]) -> None:
         await request.node.within(5).call(add, reminder.data, 1)
 
@@ -114,7 +114,7 @@ async def no_outbox(cluster, *, mended):
                 await own.checkpoint()
                 await outside(published.add, order)
 
-    @orders.on_reminder("publish")
+    @orders.on_reminder("publish", once=False)
     async def publish(request: Request, reminder: Reminder[int]) -> None:
         await outside(published.add, reminder.data)
 
@@ -163,7 +163,7 @@ async def time_in_retry(cluster, *, mended):
     async def buy(request: Request, order: int) -> None:
         await lists.of(request).remind("reward", data=(order, time.time()), after=0)
 
-    @lists.on_reminder("reward")
+    @lists.on_reminder("reward", once=False)
     async def reward(request: Request, reminder: Reminder[tuple[int, float]]) -> None:
         order, at = reminder.data
         await request.node.within(5).call(book, f"ledger{order % 5}", order, at if mended else time.time())

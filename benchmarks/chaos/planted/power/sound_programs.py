@@ -117,7 +117,7 @@ async def test_a_saga(cluster, museum):
         await app.numbers.of(request).remind("undo", after=0)
         return False
 
-    @app.numbers.on_reminder("undo")
+    @app.numbers.on_reminder("undo", once=False)
     async def undo(request: Request, reminder: Reminder) -> None:
         for place in museum, "bus":
             await request.node.call(places.cancel, place, request.key)
@@ -189,7 +189,7 @@ async def test_a_pending_answer(cluster):
         await app.numbers.of(request).remind("book", after=15)
         return "pending"
 
-    @app.numbers.on_reminder("book")
+    @app.numbers.on_reminder("book", once=False)
     async def book(request: Request, reminder: Reminder) -> None:
         await request.node.call(seats.book, "stalls", request.key)
 
@@ -207,7 +207,7 @@ async def test_a_test_that_polls(cluster):
     async def submit(request: Request, pages: int) -> None:
         await app.numbers.of(request).remind("print", data=pages, after=0)
 
-    @app.numbers.on_reminder("print")
+    @app.numbers.on_reminder("print", once=False)
     async def print_pages(request: Request, reminder: Reminder[int]) -> None:
         await trio.sleep(0.3)
         await request.node.within(2).call(trays.change, "out", reminder.data)
@@ -281,7 +281,7 @@ async def test_an_expiry(cluster, checked):
         codes.numbers.of(request).state = 1234
         await codes.numbers.of(request).remind("expire", after=6)
 
-    @codes.numbers.on_reminder("expire")
+    @codes.numbers.on_reminder("expire", once=False)
     async def expire(request: Request, reminder: Reminder) -> None:
         codes.numbers.of(request).state = 0
 

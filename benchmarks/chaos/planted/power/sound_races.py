@@ -47,7 +47,7 @@ async def test_a_follower_that_sees_either_state(cluster):
     async def begin(request: Request) -> None:
         await app.numbers.of(request).remind("fetch", after=0.1)
 
-    @app.numbers.on_reminder("fetch")
+    @app.numbers.on_reminder("fetch", once=False)
     async def fetch(request: Request, reminder: Reminder) -> None:
         own = app.numbers.of(request)
         own.state += 25
