@@ -65,7 +65,7 @@ def reminder_without_name(app: Service) -> None:
         (iterator_without_yield, "write `yield item`"),
         (request_in_second_place, r"async def buy\(request: Request, number\)"),
         (pattern_forgotten, r"name the command: @on\('buy'\)"),
-        (reminder_without_name, r"@on_reminder\('renew'\)"),
+        (reminder_without_name, r"@on_reminder\('renew', once=True\)"),
         (
             lambda app: app.own_keys(Order, replicas=0).make("k"),
             r"Order\(\), which lacks number: add defaults, or pass initial=",

@@ -30,7 +30,7 @@ async def test_the_state_of_another_service_is_reached_by_a_call(cluster, has_st
 
 
 def test_a_reminder_needs_its_name():
-    with pytest.raises(ConfigError, match=r"a decorator without a name.*on_reminder\('renew'\)"):
+    with pytest.raises(ConfigError, match=r"a decorator without a name.*on_reminder\('renew', once=True\)"):
 
         @counts.on_reminder
         async def renew(request: Request) -> None: ...

@@ -158,3 +158,12 @@ def test_once_has_to_be_true_or_false():
 
     with pytest.raises(ConfigError, match="True or False"):
         Service("bank").own_keys(int, replicas=0).on_reminder("interest", once="yes")(handler)
+
+
+@pytest.mark.parametrize("options", [{}, {"shared": False}])
+def test_a_reminder_has_to_say_what_a_failed_attempt_leaves(options):
+    async def handler(request: Request, reminder: Reminder) -> None:
+        pass
+
+    with pytest.raises(ConfigError, match=r"'fee'.*once=True undoes.*once=False keeps.*shared=True cannot change"):
+        Service("bank").own_keys(int, replicas=0).on_reminder("fee", **options)(handler)
