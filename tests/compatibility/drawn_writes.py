@@ -21,7 +21,7 @@ import trio
 from pydantic import AfterValidator, BeforeValidator, Field
 from typing_extensions import TypeAliasType
 
-from swimring import Converted, HandlerFailed, Request, Service, codec
+from swimring import Converted, HandlerFailed, Request, Service
 from swimring.ownership.durable.row_content import read_stored
 from swimring.testing import open_sim_cluster, run_simulation
 
@@ -138,20 +138,6 @@ READ_BACK = [
 CONFIGS = [*[{}] * 8, {"strict": True}, {"str_strip_whitespace": True}, {"extra": "allow"}, {"use_enum_values": True}]
 
 
-def without_class_notes(wire):
-    """Leave out the classes, which release 0.15 does not note. `noted_values` shows that it ignores them."""
-    if type(wire) is bytes and b"$members" in wire:
-        return codec.encode(without_class_notes(codec.decode(wire)))
-    if type(wire) is list:
-        return [*map(without_class_notes, wire)]
-    if type(wire) is not dict:
-        return wire
-    rest = {name: without_class_notes(item) for name, item in wire.items()}
-    if "$members" in rest:
-        rest["$members"] = [text for text in rest["$members"] if not text.startswith("class ")]
-    return {name: item for name, item in rest.items() if name != "$members" or item}
-
-
 def draw_field(rng, depth, *, in_model):
     if depth and rng.random() < 0.35:
         inner, fields = draw_class(rng, depth - 1)
@@ -235,9 +221,7 @@ class Series:
             except (HandlerFailed, RuntimeError) as error:
                 refusal = str(error)
             row = cluster.database.read((self.app.name, b"key"))
-            outcomes.append(
-                [refusal, repr(without_class_notes(read_stored(row.content).state)) if row and row.exists else None]
-            )
+            outcomes.append([refusal, repr(read_stored(row.content).state) if row and row.exists else None])
         return outcomes
 
 

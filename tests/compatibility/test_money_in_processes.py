@@ -9,10 +9,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 import trio
 
-from swimring import CallError
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT
-from tests.support.releases import rolled_senders
 from tests.support.releases import stalled_transfers as program
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
@@ -104,21 +102,3 @@ async def test_a_roll_from_the_previous_release_and_back_loses_and_doubles_nothi
         await bank.begin_transfers()
         await kill(new)
         assert await bank.finish() == dict.fromkeys(bank.names, (-100, 100))
-
-
-async def test_a_key_sends_only_when_the_roll_has_ended(previous, tmp_path):
-    async with open_bank(tmp_path) as bank:
-        old = await bank.start(previous, program=rolled_senders)
-        new = await bank.start(ROOT, program=rolled_senders)
-        async with connect(await new.wait_address(), cluster="wallets") as mesh:
-            while len(mesh.members) < 2:  # noqa: ASYNC110 - once
-                await trio.sleep(0.1)
-            refusals = await mesh.call_many(rolled_senders.pay, range(20))
-            assert all(isinstance(refusal.error, CallError) for refusal in refusals.values())
-            assert any("update all nodes" in str(refusal.error) for refusal in refusals.values())
-            old.signal(signal.SIGTERM)
-            await old.wait_ended()
-            await mesh.call(rolled_senders.pay, "ada")
-            while not (cents := await mesh.call(rolled_senders.credit, "bank", 0)):  # noqa: ASYNC110 - no event
-                await trio.sleep(0.1)
-            assert cents == 1

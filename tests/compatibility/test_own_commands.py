@@ -19,7 +19,7 @@ from tests.support.system.processes import environment
 # ruff: noqa: F811 - the fixture
 
 TODAY = "swimring.service.builtin_api:api"
-NOT_SENT = ["swimring:read_state"]
+NOT_SENT = ["swimring:has_records"]
 """Commands that the previous release serves, but sends to no node of today."""
 COMMAND_OUTPUTS = {
     "call app keep --key ada": "",

@@ -12,6 +12,7 @@ from swimring import ConfigError, Fence
 from swimring._internal.nested_errors import single_error
 from swimring.node import check_settings, check_storage
 from swimring.storage import Save, open_storage
+from tests.compatibility.conftest import extract
 from tests.support.releases import namesake_logins
 from tests.support.releases.namesake_logins import (
     HOUR,
@@ -32,10 +33,11 @@ OBJECT = "<__main__.Initial object>"
 
 
 @pytest.fixture(scope="module")
-def written(previous):
+def written(tmp_path_factory):
     """By program, the watermarks that release 0.15 writes."""
+    release = extract("c63ecc10", tmp_path_factory.mktemp("release"), "swimring")
     command = [sys.executable, "-P", namesake_logins.__file__]
-    watermarks = json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(previous)}))
+    watermarks = json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(release)}))
     assert all(watermarks.values())
     return watermarks
 

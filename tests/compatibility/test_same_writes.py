@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,18 +10,12 @@ import pytest
 
 from tests.compatibility.conftest import ROOT
 
-# The one refusal that 0.16 words differently: it blames the key, and not the type of its value.
-LOST_KEY = re.compile(
-    r"found \w+, which would not come back under this name, allowed is [^:]*: a field, or a text key"
-    r"|found a key or attribute that would not come back as it is, allowed is .*? with astimezone\(UTC\)"
-)
-
 
 def outcomes(source, seeds):
     program = Path(__file__).with_name("drawn_writes.py")
     command = [sys.executable, "-P", program, str(seeds.start), str(seeds.stop)]
     printed = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(source)}, text=True)
-    return json.loads(LOST_KEY.sub("a lost key", printed))
+    return json.loads(printed)
 
 
 @pytest.mark.parametrize(

@@ -199,7 +199,7 @@ class CallStream(LiveStream):
 
     @property
     def packed_limit(self) -> int:
-        """See `LiveStream.packed_limit`. While the stream can move, its bytes may reach a peer that reads only CBOR."""
+        """See `LiveStream.packed_limit`. While the stream can move, its bytes may reach a peer with a lower limit."""
         return 0 if self.can_move else self._current.packed_limit
 
     @property

@@ -100,7 +100,8 @@ async def check_earlier_roll(
     (note,) = await storage.rows_of([_key_of(owned)])
     if note is None:
         return
-    is_witnessed = any(_keeps_tombstones(member, since=wall_ms() - 1000 * note.age) for member in members)
+    written = wall_ms() - 1000 * note.age
+    is_witnessed = any(member.generation < written for member in members)  # it has seen the writer of the note
     is_recent = note.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
     if not is_recent and await _has_abandoned_row(storage, owned, durable_there):
         found = f"rows of {owned.limits.name} remain from a deploy that was taken back {note.age / 60:.0f} minutes ago"
@@ -118,13 +119,6 @@ def deletion_of(note: Row, storage: Storage) -> str:
     is_postgresql = isinstance(storage, BuiltinStorage) and storage.kind == "postgresql"
     literal = f"decode('{key.hex()}', 'hex')" if is_postgresql else f"x'{key.hex()}'"
     return f"DELETE FROM swimring_states WHERE owner = '{owner}' AND sequence = {note.sequence} AND key = {literal}"  # noqa: S608 - no input
-
-
-def _keeps_tombstones(member: Member, *, since: float) -> bool:
-    """Return whether a member has run since that time of the wall clock, and so has seen the writer of the note."""
-    if member.metadata.serving_state.protocol < 16:
-        return False
-    return member.generation < since
 
 
 async def _has_abandoned_row(

@@ -8,7 +8,6 @@ import trio
 
 from swimring import CallError, HandlerFailed, Reminder, Request, RetryDiverged, Service, retries_may_differ
 from swimring.calls import OutgoingCall, hash_of_meaning
-from swimring.node import settings
 from swimring.recipes import KeyValue, SortedSets, Step, Topics, WorkflowRun, Workflows
 from swimring.service import builtin_api
 from swimring.service.handlers.endpoint import meaning_of
@@ -265,16 +264,11 @@ async def test_one_idempotency_key_serves_two_topics_of_a_partition(cluster):
     assert received == ["order/7/buyer", "order/7/seller"]
 
 
-@pytest.mark.parametrize(
-    ("releases", "is_rolling"), [((15, 16), True), ((16, 15), True), ((16, 16), True), ((15, 16), False)]
-)
+@pytest.mark.parametrize("releases", [(15, 16), (16, 16)])
 @pytest.mark.parametrize("pause", [0, 600])
-async def test_an_idempotency_key_publishes_once_across_a_roll(cluster, monkeypatch, releases, is_rolling, pause):
+async def test_an_idempotency_key_publishes_once_whichever_release_has_stored_it(cluster, releases, pause):
     news = Topics("news", str, durable=True)
-    with monkeypatch.context() as patch:
-        if is_rolling:
-            patch.setattr(settings, "PROTOCOL", 6)  # the level that 0.15 announces
-        node = await start(cluster, 1, news)
+    node = await start(cluster, 1, news)
     received = []
     async with news.subscribe(node, "order") as messages:
         for release in releases:

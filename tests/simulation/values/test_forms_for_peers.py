@@ -1,4 +1,4 @@
-"""MessagePack goes only to peers that read it, also through a tunnel and when a stream moves."""
+"""Values travel as MessagePack, also through a tunnel, unless their stream can still move or they fit only as CBOR."""
 
 from collections import defaultdict
 from decimal import Decimal
@@ -9,11 +9,10 @@ import pytest
 from swimring import Channel, LocalProtocolError, Request, Service
 from swimring.calls import outgoing
 from swimring.codec import encode, pack
-from swimring.mux import Hello, Limits, Session, session
+from swimring.mux import Limits, Session
 from tests.simulation.membership import test_detours
 
 app = Service("values")
-OLD = "n3"
 WORD = "a telling word"
 PACKED_WORD = pack(WORD)[1:]
 
@@ -31,34 +30,27 @@ async def talk(channel: Channel[str, str]) -> None:
 
 @pytest.fixture
 def received(monkeypatch):
-    """The bytes that each node has received from each peer. The node `OLD` greets as 0.15."""
+    """The bytes that each node has received from each peer."""
     found = defaultdict(bytes)
     receive = Session.receive
-
-    def greet(**fields):
-        return Hello(**fields, **({"max_version": 1} if fields["node"].name == OLD else {}))
 
     def note(self, data, *arguments, **options):
         if self.peer is not None:
             found[self.hello.node.name, self.peer.node.name] += data
         return receive(self, data, *arguments, **options)
 
-    greet.from_bytes = Hello.from_bytes
-    monkeypatch.setattr(session, "Hello", greet)
     monkeypatch.setattr(Session, "receive", note)
     return found
 
 
-@pytest.mark.parametrize("far", ["n2", OLD])
-async def test_the_ends_of_a_tunnel_choose_the_form_whatever_its_relay_reads(cluster, received, far):
-    a, *others = await cluster.start(3, app, test_detours.app)
-    (b,) = (node for node in others if node.name == far)
+async def test_the_ends_of_a_tunnel_send_each_other_messagepack(cluster, received):
+    a, b, _ = await cluster.start(3, app, test_detours.app)
     await cluster.settled()
     with cluster.break_link(a, b):
         await test_detours.tunnel_between(cluster, a, b)
         for caller, target in (a, b), (b, a):
             assert await caller.node.peer(target.name).call(echo, None, WORD) == WORD
-    assert received[far, a.name].count(encode(WORD) if far == OLD else PACKED_WORD) == 2
+    assert received[b.name, a.name].count(PACKED_WORD) == 2
 
 
 async def test_items_are_cbor_until_their_stream_cannot_move_to_another_peer(cluster, received):

@@ -143,13 +143,6 @@ class FoundPage(typing.NamedTuple):
     after: bytes | None
 
 
-class StoredState(typing.NamedTuple):
-    """The last checkpoint of a key, as release 0.3 reads it."""
-
-    state: bytes
-    reminders: list[list[typing.Any]]
-
-
 class StoredKey(typing.NamedTuple):
     """The last checkpoint of a key. ``warning`` says why it may be out of date."""
 
@@ -397,16 +390,6 @@ async def find_keys(
     raise NotImplementedError
 
 
-@api.on("read_state", idempotent=True)
-async def read_state(
-    request: swimring.Request,
-    service: str,
-    of: bytes,
-) -> StoredState | None:
-    """Return the last checkpoint of a key without records, if it has a state."""
-    raise NotImplementedError
-
-
 @api.on("read_key", idempotent=True)
 async def read_key(
     request: swimring.Request,
@@ -472,7 +455,7 @@ async def restart_key(
 
 @api.on("has_records", idempotent=True)
 async def has_records(request: swimring.Request, service: str) -> bool:
-    """Return whether a key of ``service`` may have records or receipts."""
+    """Return whether a key of ``service`` may have records or receipts. The export of 0.15 asks it."""
     raise NotImplementedError
 
 
