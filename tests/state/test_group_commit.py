@@ -93,7 +93,7 @@ def is_start(name: str) -> bool:
 
 
 class Key:
-    """Drives a log as `KeptState` and its callers do. Each public method but `events` and `check_end` is an event."""
+    """Drives a log as `OpenState` and its callers do. Each public method but `events` and `check_end` is an event."""
 
     def __init__(self, setting: Setting) -> None:
         self.setting, self.counter = setting, SimpleNamespace(sequence=0)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from swimring.identity import CallId
-    from swimring.ownership.group_commit.kept_state import KeptState
+    from swimring.ownership.group_commit.open_state import OpenState
 
 
 class Waiter:
@@ -47,11 +47,11 @@ class Waiter:
             return False
         return call_id.age is not None or kind_of(call_id) is not IdKind.NUMBERED
 
-    async def look_for_answer(self, kept: KeptState) -> None:
+    async def look_for_answer(self, working: OpenState) -> None:
         """End `needs_state` if the key has the answer of an earlier delivery of this call, or has forgotten it."""
         assert self._call_id is not None
         self._is_repeated = False
         try:
-            self._is_repeated = await answers_of(kept).has_answer(self._call_id, kept.key)
+            self._is_repeated = await answers_of(working).has_answer(self._call_id, working.key)
         except CallError as error:
             self.fail(error)

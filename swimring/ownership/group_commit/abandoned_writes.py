@@ -8,10 +8,10 @@ Such a write stays pending. Readers see only committed states, so they would den
 
 So a task takes the handler's place in the group commit. It makes no write of its own, and later writes win:
 
-1. `KeptState.wait_committed` is cancelled, and notes the handler in ``abandoned_by``.
+1. `OpenState.wait_committed` is cancelled, and notes the handler in ``abandoned_by``.
 2. The handler ends. It may first have taken its change back, as in ``finally: own.state -= 100``.
-3. The key's `RunningCalls` calls `KeptState.take_abandoned`, and then `AbandonedWrites.commit_soon`.
-4. `KeptState.commit_abandoned` commits the write, unless step 2 has changed the working state.
+3. The key's `RunningCalls` calls `OpenState.take_abandoned`, and then `AbandonedWrites.commit_soon`.
+4. `OpenState.commit_abandoned` commits the write, unless step 2 has changed the working state.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from swimring._internal.clean_tasks import start_clean
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .kept_state import KeptState
+    from .open_state import OpenState
 
 _log = logging.getLogger("swimring.ownership")
 
@@ -34,10 +34,10 @@ _log = logging.getLogger("swimring.ownership")
 class AbandonedWrites:
     """The task that commits the abandoned writes of one key. There is at most one, however many callers give up."""
 
-    __slots__ = ("_is_due", "_kept", "_scope")
+    __slots__ = ("_is_due", "_scope", "_working")
 
-    def __init__(self, kept: KeptState) -> None:
-        self._kept = kept
+    def __init__(self, working: OpenState) -> None:
+        self._working = working
         self._is_due = False
         """Whether a write was abandoned since the task last began to commit."""
         self._scope: trio.CancelScope | None = None
@@ -61,7 +61,7 @@ class AbandonedWrites:
             while self._is_due and await wait_open():
                 self._is_due = False
                 try:
-                    await self._kept.commit_abandoned()
+                    await self._working.commit_abandoned()
                 except Exception as error:  # noqa: BLE001 - its caller has left, and knows that the write may have failed
-                    _log.debug("an abandoned write of %s was not committed: %r", self._kept.lease, error)
+                    _log.debug("an abandoned write of %s was not committed: %r", self._working.lease, error)
         self._scope = None

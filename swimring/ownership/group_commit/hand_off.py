@@ -3,12 +3,7 @@
 Unlike a commit, a hand-off never waits. The backend takes it at once, and passes it on to the next owner.
 So a change whose save was put off survives a planned move, though not a crash.
 
-A working state is invalid if no write can store it, because its type or its size is wrong. From ``working_state``:
-
-    kept.encode_or_reject      returns the working state as bytes; raises if its type is wrong
-    kept.roll_back_if_invalid  returns the same, but first replaces an invalid state by that of the last write
-    kept.may_be_invalid        whether a write has failed for that reason, and no check has followed
-    kept.is_missing            whether the key has ``auto_create=False`` and no state. Records make such a key invalid
+A working state is invalid if no write can store it, because its type or its size is wrong.
 """
 
 from __future__ import annotations
@@ -19,10 +14,10 @@ from typing import TYPE_CHECKING
 from swimring.errors import Overloaded, OwnershipLost
 
 if TYPE_CHECKING:
-    from .kept_state import KeptState
+    from .open_state import OpenState
 
 
-def hand_off_changes(kept: KeptState) -> None:
+def hand_off_changes(working: OpenState) -> None:
     """Store what is not committed. The key's `Activation` calls this at its closing, when no handler runs any more.
 
     Only a working state that is invalid makes the two branches differ:
@@ -34,24 +29,24 @@ def hand_off_changes(kept: KeptState) -> None:
 
     Raises the errors of a commit, and that of an invalid state which is not rolled back. The caller logs them.
     """
-    log = kept.log
+    log = working.log
     has_pending_state = log.is_pending and bool(log.last)
     has_work_to_lose = has_pending_state or bool(log.starts)
-    needs_check = kept.may_be_invalid or kept.is_missing
+    needs_check = working.may_be_invalid or working.is_missing
     if has_work_to_lose or needs_check:
-        state = log.take_final(kept.roll_back_if_invalid)
+        state = log.take_final(working.roll_back_if_invalid)
     else:
-        state = log.take_final(kept.encode_or_reject)
+        state = log.take_final(working.encode_or_reject)
     if state is not None:
-        kept.lease.backend.hand_off(kept.lease, kept.prepare_content(state))
+        working.lease.backend.hand_off(working.lease, working.prepare_content(state))
 
 
-def hand_off_reminders(kept: KeptState) -> None:
+def hand_off_reminders(working: OpenState) -> None:
     """Store the reminders alone. A running reminder does so before a move or a restart of its key cancels it.
 
     They go with the state of the last write, because the handler may be amid a change of the working state.
     """
-    state = kept.log.state_for_reminders
+    state = working.log.state_for_reminders
     if state is not None:
         with suppress(Overloaded, OwnershipLost):  # the next owner then finds the reminders of the last commit
-            kept.lease.backend.hand_off(kept.lease, kept.prepare_content(state))
+            working.lease.backend.hand_off(working.lease, working.prepare_content(state))

@@ -31,7 +31,7 @@ async def add_unsaved(own):
 
 async def add_and_save(own):
     """Write in a turn, and wait behind it, as the end of a handler does. Here a test can cancel that wait."""
-    kept = own._keeper._key.kept
+    kept = own._accessor._key.working
     async with own.turn(save=False):
         await add(own)
         kept.write()
