@@ -7,18 +7,20 @@ import sys
 import tracemalloc
 import types
 from collections import OrderedDict, namedtuple
+from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import cbor2
+import pydantic
 import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from swimring.codec import MAX_DEPTH, cbor, decode, decode_first, encode
+from swimring.codec import MAX_DEPTH, Serializer, as_cbor, cbor, decode, decode_first, decode_stored, encode, pack
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from tests.support.suite.parameter_ids import parameter_id
 
@@ -338,3 +340,62 @@ for major in (0x40, 0x60, 0x80, 0xA0):
 def test_hostile_lengths_fit_into_64_mebibytes_of_address_space() -> None:
     run = subprocess.run([sys.executable, "-c", HOSTILE_LENGTHS], capture_output=True, text=True, check=True)
     assert run.stdout.split() == ["refused"] * 24
+
+
+class Backwards(dict):
+    def __iter__(self):
+        return reversed(self.keys())
+
+
+class BackwardsList(list):
+    def __iter__(self):
+        return reversed(self)
+
+
+class Filtered(dict):
+    def items(self):
+        return [(name, item) for name, item in super().items() if isinstance(name, str)]
+
+
+def ranking():
+    made = OrderedDict(a=1, b=2)
+    made.move_to_end("a")
+    return made
+
+
+BACKWARDS = [
+    (ranking(), {"b": 2, "a": 1}),
+    (Backwards(a=1, b=2), {"b": 2, "a": 1}),
+    (Filtered({"b": 2, 0: 0, "a": 1}), {"b": 2, "a": 1}),
+    (BackwardsList([1, 2]), [2, 1]),
+    (types.MappingProxyType({"c": Point(ranking(), 0)}), {"c": [{"b": 2, "a": 1}, 0]}),
+]
+
+
+@pytest.mark.parametrize(("value", "plain"), BACKWARDS, ids=[type(value).__name__ for value, _ in BACKWARDS])
+def test_a_subclass_of_a_container_is_written_as_it_iterates(value, plain):
+    assert encode([value, value]) == as_cbor(pack([value, value])) == encode([plain, plain])
+    for hint in Any, dict[str, Any] if isinstance(plain, dict) else list[int]:
+        assert Serializer(hint).dump(value) == encode(plain)
+        for holder in pydantic.create_model("Model", held=hint), make_dataclass("Plain", [("held", hint)]):
+            held = holder(held=plain)
+            held.held = value
+            assert Serializer(holder).dump(held) == encode({"held": plain})
+    with pytest.raises(LocalProtocolError, match=r"convert it to \w+ first"):  # pydantic writes this annotation
+        Serializer(dict[tuple[int, int], Any]).dump({(1, 2): value})
+
+
+def test_an_ordered_map_that_contains_itself_is_refused():
+    endless = ranking()
+    endless["a"] = endless
+    with pytest.raises(LocalProtocolError, match="nested deeper"):
+        encode(endless)
+
+
+@pytest.mark.parametrize("key", [7, -(2**70), UUID(int=1), date(2026, 1, 2), 1.5], ids=repr)
+def test_a_stored_key_that_is_no_text_is_read_as_its_text(key):
+    raw = cbor2.dumps({"rows": [{key: {b"raw": 1}}]})
+    assert decode_stored(raw) == {"rows": [{str(key): {b"raw": 1}}]}
+    for wrong in raw + b"\x00", raw[:-1], cbor2.dumps({key: 1, str(key): 2}), cbor2.dumps({key: date(2026, 1, 2)}):
+        with pytest.raises(RemoteProtocolError):
+            decode_stored(wrong)
