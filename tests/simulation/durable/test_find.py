@@ -214,6 +214,19 @@ def test_a_full_last_page_has_no_after_and_a_count_reads_no_state():
     in_cluster(scenario)
 
 
+def test_a_count_without_a_limit_has_the_keys_of_all_pages():
+    async def scenario(cluster):
+        shop = Shop()
+        node = (await start(cluster, shop))[0].node
+        await node.at_once(200).call_many(shop.put, [f"k{number}" for number in range(1001)], Event(City.ROME))
+        await node.call(shop.put, "other", Event(City.OSLO))
+        assert await node.count(shop.events, {"city": City.ROME}) == 1001
+        assert await node.count(shop.events, order="-city") == 1002
+        assert await node.count(shop.events, limit=1000) == 1000
+
+    in_cluster(scenario)
+
+
 def test_unreadable_states_are_named_and_the_search_goes_on_behind_them():
     async def scenario(cluster):
         shop, database = Shop(), cluster.database
