@@ -84,6 +84,11 @@ def test_flags_win_over_the_environment_over_the_file(
         ({}, {"log-level": "x", "log_level": "y"}, "the same setting as log-level: write it once"),
         ({}, {"Weight": 1}, "the nearest is weight"),
         ({"SWIMRING_WIEGHT": "1"}, {}, "and there is no such setting; the nearest is SWIMRING_WEIGHT"),
+        *(
+            ({f"{mark}SWIMRING_SECRET": SECRET}, {}, "without a byte order mark")
+            for mark in ("\ufeff", "\xef\xbb\xbf", "\udcef\udcbb\udcbf", "\udcff\udcfe", " ", "\t")
+        ),
+        ({"\ufeffSWIMRING_TLS_ACCESS": ""}, {}, "SWIMRING_TLS_ACCESS: found"),
         ({"SWIMRING_WEIGHT": "many"}, {}, "SWIMRING_WEIGHT: found 'many'; it takes a whole number"),
         ({"SWIMRING_INSECURE": "maybe"}, {}, "it takes true or false"),
         ({"SWIMRING_WITHIN": "soon"}, {}, "SWIMRING_WITHIN: found 'soon'; it takes a time, such as 30s"),

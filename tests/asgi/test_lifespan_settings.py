@@ -61,6 +61,22 @@ async def test_a_misspelt_variable_ends_the_start(network, folder, monkeypatch):
             raise AssertionError("this never runs")
 
 
+@pytest.mark.parametrize("config", [True, False])
+@simulated
+async def test_a_variable_behind_a_byte_order_mark_ends_the_start(network, folder, monkeypatch, config):
+    monkeypatch.setenv("MY_SWIMRING_SECRET", "of another program")
+    monkeypatch.setenv("\ufeffSWIMRING_SECRET", SECRET)
+    with pytest.raises(ProgramFailed, match=r"SWIMRING_SECRET: .* without a byte order mark"):
+        async with running_program(program_at(network, config=config)):
+            raise AssertionError("this never runs")
+    monkeypatch.delenv("\ufeffSWIMRING_SECRET")
+    monkeypatch.setenv("SWIMRING_SECRET", SECRET)
+    async with node_at(network, "b", SHOP.service, secret=SECRET) as other:
+        async with running_program(program_at(network, config=folder / "other.toml")):
+            with trio.fail_after(10):
+                await other.wait_ring(nodes=2)
+
+
 @simulated
 async def test_variables_without_effect_are_a_warning_without_their_values(network, monkeypatch, caplog):
     for name, value in {"WEIGHT": "3", "NAME": "web", "SERVICE_HOST": "10.0.0.1", "ZONE": ""}.items():
