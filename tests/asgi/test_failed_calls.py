@@ -16,6 +16,7 @@ from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Response
 from swimring import Caller, Channel, Overloaded, Request, Service, asgi
 from swimring.asgi.program_state import publish
 from swimring.recipes import WorkflowRun, Workflows
+from swimring.service.handlers import worded_errors
 from tests.support.web.asgi_program import running_program
 
 pytestmark = pytest.mark.slow
@@ -142,8 +143,14 @@ async def test_the_result_of_a_run_shows_a_visitor_only_the_texts_of_the_program
                 await declared_order.result(cluster.nodes[0].node, where)
 
 
-async def test_an_installed_program_shows_the_texts_of_its_distribution_only(cluster, tmp_path, monkeypatch):
+@pytest.mark.parametrize("folder", ["site-packages", "target"])
+async def test_an_installed_program_shows_the_texts_of_its_distribution_only(cluster, tmp_path, monkeypatch, folder):
+    worded_errors._siblings.cache_clear()
     files = {
+        "editable-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: editable\nVersion: 1\n",
+        "editable-1.dist-info/RECORD": "__editable__.editable-1.pth,,\n",
+        "other-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: other\nVersion: 1\n",
+        "other-1.dist-info/RECORD": "other_library.py,,\n",
         "shop_rules.py": "def reserve(): raise ValueError('sold out')",
         "other_library.py": "def reserve(): raise ValueError('a secret')",
         "shop_handlers.py": "async def buy(request, module: str) -> None: __import__(module).reserve()",
@@ -151,16 +158,20 @@ async def test_an_installed_program_shows_the_texts_of_its_distribution_only(clu
         "shop-1.dist-info/RECORD": "shop_rules.py,,\nshop_handlers.py,,\n",
     }
     for name, text in files.items():
-        (file := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
+        (file := tmp_path / folder / name).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    monkeypatch.syspath_prepend(tmp_path / folder)
+    (sources := tmp_path / "my-packages").mkdir()
+    (sources / "editable.py").write_text("def reserve(): raise ValueError('closed')")
+    monkeypatch.syspath_prepend(sources)
+    modules = "shop_rules", "editable", "other_library"
     service = Service("shop")
     service.on("buy")(importlib.import_module("shop_handlers").buy)
     async with serving(cluster, routes_of(service), service) as site:
-        own, other = [await site.post("/shop/buy", {"module": name}) for name in ("shop_rules", "other_library")]
-    for name in "shop_rules", "other_library", "shop_handlers":
+        own, editable, other = [(await site.post("/shop/buy", {"module": name})).json["detail"] for name in modules]
+    for name in *modules, "shop_handlers":
         del sys.modules[name]
-    assert (own.json["detail"], "secret" in other.json["detail"]) == ("sold out", False)
+    assert (own, editable, "secret" in other) == ("sold out", "closed", False)
 
 
 async def test_a_program_may_be_mounted_into_itself(cluster):
