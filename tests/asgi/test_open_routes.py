@@ -15,12 +15,14 @@ from pydantic import BaseModel, Field
 
 from swimring import Channel, ConfigError, Request, Service, asgi
 from swimring.asgi.program_state import publish
-from swimring.recipes import KeyValue, Presence
+from swimring.asgi.server.web_server import default_program
+from swimring.recipes import KeyValue, Presence, Topics
 from tests.support.web.asgi_program import ProgramFailed, RunningProgram, running_program
 
 pytestmark = pytest.mark.slow
 
 room = Presence("room", str)
+prices = KeyValue("prices", int, replicas=0)
 app = Service("app")
 
 
@@ -98,7 +100,8 @@ async def test_without_a_start_each_request_is_refused():
 )
 async def test_routes_that_are_guarded_or_have_no_sign_in_start(given, of_program, of_router):
     web, outer = FastAPI(dependencies=of_program), APIRouter(dependencies=of_router)
-    outer.include_router(asgi.routes(room, talk, given=dict.fromkeys(given.split(), signed_in)))
+    offered = prices if given == "key" else room
+    outer.include_router(asgi.routes(offered, talk, given=dict.fromkeys(given.split(), signed_in)))
     web.include_router(outer)
     assert not await refusal_of(web)
 
@@ -195,15 +198,17 @@ async def user_of_guard(
 @pytest.mark.parametrize(
     ("given", "guard", "starts"),
     [
-        ({"name": user_of_guard}, signed_in, True),
-        ({"name": user_of_api_key}, checks_api_key, True),
+        ({"name": user_of_guard}, user_of_guard, True),
+        ({"name": signed_in}, user_of_guard, True),
+        ({"name": user_of_guard}, signed_in, False),
+        ({"name": user_of_api_key}, checks_api_key, False),
         ({"name": user_of_api_key}, API_KEY, False),
         ({"name": user_of_cookie}, database, False),
         ({"name": user_of_guard}, asgi.mesh, False),
         ({"name": signed_in, "place": reads_nothing}, reads_nothing, False),
     ],
 )
-async def test_another_guard_stands_for_a_login_only_if_the_login_builds_on_it(given, guard, starts):
+async def test_a_login_guards_a_route_only_if_that_very_function_runs_for_it(given, guard, starts):
     web = FastAPI()
     web.include_router(asgi.routes(room, given=given), dependencies=[Depends(guard)])
     assert (not await refusal_of(web)) == starts
@@ -258,6 +263,109 @@ async def test_the_path_of_a_mount_reaches_a_handler_only_through_given(cluster,
         return
     async with running_program(web) as program:
         assert [event.data for event in (await program.fetch("GET", "/orgs/a/app/feed")).events] == ["a", None]
+
+
+notes = Service("notes")
+notebooks = notes.own_keys(list[str], replicas=0)
+
+
+@notes.on("add", once=True)
+async def add(request: Request, text: str) -> list[str]:
+    notebooks.of(request).state.append(text)
+    return notebooks.of(request).state
+
+
+@notes.on("file", once=True)
+async def file(request: Request, tenant: str) -> None: ...
+
+
+async def member_of(org: str) -> str:
+    return org
+
+
+async def key_in_org(key: str, org: Annotated[str, Depends(member_of)]) -> str:
+    return f"{org}/{key}"
+
+
+@pytest.mark.parametrize(
+    ("offered", "given", "guard", "starts"),
+    [
+        (add, {}, member_of, False),
+        (prices, {}, member_of, False),
+        (file, {"tenant": signed_in}, member_of, False),
+        (file, {"tenant": member_of}, member_of, True),  # the handler can compare it with its state
+        (add, {}, key_in_org, True),  # a dependency can check the key
+        (add, {}, reads_nothing, True),  # nothing looks like a guard
+        (talk, {}, member_of, True),  # no state
+        (room, {}, member_of, True),  # no key
+    ],
+)
+async def test_a_checked_path_that_confines_no_key_is_refused(offered, given, guard, starts):
+    web = FastAPI()
+    web.include_router(asgi.routes(offered, given=given), prefix="/{org}", dependencies=[Depends(guard)])
+    refusal = await refusal_of(web)
+    assert (not refusal, "given={'key'" in refusal) == (starts, not starts)
+
+
+async def test_a_given_key_keeps_two_organisations_apart(cluster):
+    (one,) = await cluster.start(1, notes)
+    web = FastAPI(lifespan=lambda program: publish(program, one.node))
+    web.include_router(asgi.routes(add, given={"key": key_in_org}), prefix="/{org}", dependencies=[Depends(member_of)])
+    async with running_program(web) as program:
+        for org in "north", "south":
+            assert (await program.post(f"/{org}/notes/add?key=plans", {"text": org})).json == [org]
+
+
+@pytest.mark.parametrize("recipe", [room, Topics("news", str)])
+async def test_a_given_key_is_refused_for_a_recipe_that_would_ignore_it(recipe):
+    with pytest.raises(ConfigError, match=f"does not confine {recipe.name}.*without a given key"):
+        asgi.routes(prices, recipe, given={"key": signed_in})
+    web = FastAPI()
+    web.include_router(asgi.routes(prices, given={"key": signed_in}))
+    web.include_router(asgi.routes(recipe), dependencies=GUARD)
+    assert not await refusal_of(web)
+
+
+def test_a_whole_service_that_sends_calls_has_to_mark_its_receivers():
+    wallets = Service("wallets")
+    wallets.own_keys(int, durable=True, sends=True)
+
+    @wallets.on("pay", once=True)
+    async def pay(request: Request) -> None: ...
+
+    @wallets.on("credit", once=True)
+    async def credit(request: Request) -> None: ...
+
+    def paths(offered):
+        return {route.path for route in asgi.routes(offered).routes} - {"/live.js"}
+
+    with pytest.raises(ConfigError, match=r"receivers of own\.send: write @app\.internal .* or list"):
+        asgi.routes(wallets)
+    assert "/wallets/credit" in default_program([wallets]).openapi()["paths"]  # it serves only this machine
+    assert paths(pay) == {"/wallets/pay"}
+    wallets.internal(credit)
+    assert paths(wallets) == {"/wallets/pay"}
+
+
+@pytest.mark.parametrize("handler", [invoices, feed, talk])
+@pytest.mark.parametrize(
+    ("first", "second", "starts"), [([], GUARD, False), (GUARD, [], True), (GUARD, GUARD, True), ([], [], True)]
+)
+async def test_a_route_may_hide_only_one_that_has_no_further_dependency(handler, first, second, starts):
+    web = FastAPI()
+    web.include_router(asgi.routes(handler), dependencies=first)
+    web.include_router(asgi.routes(handler), dependencies=second)
+    web.include_router(asgi.routes(handler), prefix="/other", dependencies=[Depends(reads_nothing)])
+    refusal = await refusal_of(web)
+    assert (not refusal, "remove one" in refusal) == (starts, not starts)
+
+
+async def test_without_a_start_a_route_that_hides_a_guarded_one_refuses_its_requests():
+    web = FastAPI()
+    web.include_router(asgi.routes(invoices))
+    web.post("/app/invoices", dependencies=GUARD)(reads_nothing)
+    with pytest.raises(ConfigError, match="two routes"):
+        await RunningProgram(web, {}).post("/app/invoices")
 
 
 async def takes_a_field(captcha: Annotated[str, Body(embed=True)]) -> None: ...
@@ -345,19 +453,19 @@ async def test_the_script_is_served_behind_a_dependency_that_guards_all_other_ro
         return f"{user}/{key}"
 
     web, outer = FastAPI(), APIRouter()
-    outer.include_router(asgi.routes(room, given={"key": own_key}), dependencies=[Depends(own_key)])
+    outer.include_router(asgi.routes(prices, given={"key": own_key}), dependencies=[Depends(own_key)])
     web.include_router(outer, prefix=prefix)
     base = f"http://localhost{prefix.format(org='acme')}"
     async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url=base) as client:
         script = await client.get("/live.js")
         assert script.status_code == 200
         assert "GENERATED = {}" not in script.text
-        assert "visit" not in script.text, "only the signed-in may learn the paths"
-        assert (await client.post("/room/people?key=a", json={"place": "lobby"})).status_code == 401
-        assert (await client.get("/room/visit?key=a&place=lobby&name=ada&person=x")).status_code == 401
+        assert "prices" not in script.text, "only the signed-in may learn the paths"
+        assert (await client.post("/prices/get?key=a", json={})).status_code == 401
+        assert (await client.get("/prices/watch?key=a")).status_code == 401
 
 
-@pytest.mark.parametrize(("service", "may_pause"), [(room, "false"), (KeyValue("prices", int, replicas=0), "true")])
+@pytest.mark.parametrize(("service", "may_pause"), [(room, "false"), (prices, "true")])
 async def test_a_hidden_tab_gives_up_a_stream_that_only_reads_and_keeps_its_presence(service, may_pause):
     web = FastAPI()
     web.include_router(asgi.routes(service))

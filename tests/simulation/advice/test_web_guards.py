@@ -44,14 +44,6 @@ async def test_a_wildcard_in_a_url_has_to_be_encoded(cluster, encode, count):
     assert len(await items_of(site, "/news/messages?last=10&filters=" + encode('["shop/+"]'))) == count
 
 
-async def test_a_given_key_does_not_restrict_topics(cluster):
-    news = Topics("news", str, keep=10)
-    node, site = await serve(cluster, news, key=ada)
-    await news.publish(node, "bob", "private")
-    [message] = await items_of(site, '/news/messages?last=10&filters=["bob"]')
-    assert message["payload"] == "private"
-
-
 async def test_a_stream_with_a_given_key_refuses_several(cluster):
     async def key_of_ada(key: str) -> str:
         return f"ada/{key}"
