@@ -16,19 +16,23 @@ import heapq
 import math
 from collections import Counter
 from dataclasses import asdict
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
 from swimring._internal.commands import MOST_REPORTED, NAMESPACE
-from swimring._internal.key_lines import key_to_json
+from swimring._internal.key_lines import key_to_json, to_key
+from swimring.errors import SwimringError
+from swimring.service import SentCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from swimring.identity import Key
     from swimring.ownership import HandOff, Ownership
+    from swimring.ownership.sent_calls.waiting_lines import WaitingLine
     from swimring.placement import Tracking
     from swimring.rpc import Pool, RunningCall
     from swimring.service import builtin_api
@@ -45,6 +49,7 @@ MOST_TURNS: Final = 10
 
 # Names of parts. Their prefix keeps them apart from those that programs add.
 TURNS: Final = "swimring.turns"
+SENT_CALLS: Final = "swimring.sent_calls"
 COPY: Final = "swimring.copy"
 CONNECTIONS: Final = "swimring.connections"
 
@@ -77,7 +82,7 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
 def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str | None) -> dict[str, Any]:
     """Return the numbers about state on this node, and its open and tracked keys, of one service or of all."""
     numbers = asdict(ownership.statistics())
-    del numbers["oldest_turns"], numbers["hand_over_ratio"]  # only the metrics show these
+    del numbers["oldest_turns"], numbers["oldest_sent_calls"], numbers["hand_over_ratio"]  # only the metrics show these
     return {
         **numbers,
         "tracked": len(tracking),
@@ -136,6 +141,37 @@ def describe_turns(ownership: Ownership, of: Mapping[str, Any]) -> list[dict[str
         }
         for turn in heapq.nlargest(MOST_TURNS, chosen, key=lambda turn: (turn.waiting, turn.seconds))
     ]
+
+
+def describe_sent_calls(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the lines of sent calls that ``of`` selects by their sender: first the full ones, then those that fail."""
+    senders, lines = ownership.waiting_lines.find(partial(_selects, of))
+    listed = heapq.nlargest(MOST_REPORTED, lines, key=lambda line: (line.is_full, line.first.failures > 0, line.age))
+    return {
+        "lines": [_describe_line(line) for line in listed],
+        "unlisted_lines": len(lines) - len(listed),
+        "unlisted_senders": senders - len({line.sender for line in lines}),
+    }
+
+
+def _describe_line(line: WaitingLine) -> dict[str, Any]:
+    service, key = line.sender
+    try:
+        message = SentCall.load(line.first.data).message
+        receiver = {"ns": message["ns"], "cmd": message.get("cmd", ""), "key": key_to_json(message["key"])}
+    except SwimringError:  # the stored call is damaged, which is its error too
+        receiver = None
+    return {
+        "ns": service,
+        "key": key_to_json(to_key(key)),
+        "receiver": receiver,
+        "id": line.first.id,
+        "calls": line.calls,
+        "age": line.age,
+        "failures": line.first.failures,
+        "error": line.first.error,
+        "is_full": line.is_full,
+    }
 
 
 def describe_copy(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any] | None:

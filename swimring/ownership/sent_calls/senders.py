@@ -70,6 +70,7 @@ class Senders:
                 outbox = self._outboxes[state_key] = Outbox(key)
                 if await outbox.run():
                     pause = 0.0
+                    self._activations.idle.release(key)
         except SwimringError as error:  # the key has moved, or its backend is away or full
             _log.debug("the sent calls of key %r of %s wait: %r", state_key[1], state_key[0], error)
         finally:

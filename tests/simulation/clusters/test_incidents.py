@@ -23,6 +23,7 @@ from swimring.recipes import Step, WorkflowRun, Workflows
 from swimring.testing import allow, open_sim_cluster, run_simulation
 from tests.support.access.certificate_authority import Authority
 from tests.support.monitoring.prometheus import POD_MONITOR, RULES, Prometheus
+from tests.support.monitoring.sending_bank import Bank
 from tests.support.monitoring.web_requests import send_request, web
 from tests.support.suite.tiers import all_but_first
 
@@ -506,6 +507,17 @@ async def deadly_reminder(prometheus, tasks):
         node.crash()
         await node.restart()
     await trio.sleep(2 * MINUTE)
+
+
+@situation("the receiver of a sent call refuses it", "SentCallStuck", minutes=9)
+@situation("the receiver of a sent call refuses it for two minutes", minutes=2)
+async def refused_sent_call(prometheus, tasks, *, minutes):
+    bank = Bank(durable=True)
+    [node] = await prometheus.start(1, bank.app)
+    await node.node.call(bank.pay, "ada", "bob", 5)
+    await trio.sleep(minutes * MINUTE)
+    bank.trouble = None
+    await trio.sleep((9 - minutes) * MINUTE)
 
 
 @situation("a step of a workflow has used up its tries", "RunStuck")

@@ -43,6 +43,7 @@ TITLES: Final = {
     "handoff": "States are slow to move",
     "drain": "Nodes have too many keys for a drain",
     "zones": "Writes are in one zone only",
+    "sent": "Sent calls do not arrive",
     "overload": "Calls are refused for overload",
     "faults": "Handlers fail",
     "unserved": "Calls fail at their callers",
@@ -101,6 +102,10 @@ _ADVICE: Final = {
     "wait": (
         "a key runs one call at a time, so a busy key or a slow call delays the rest; `at_once` does the same",
         "see who holds the key's turn; shorten that handler, give readers `shared=True`, or split the key",
+    ),
+    "sent": (
+        "a call of `own.send` is tried until it succeeds, and later calls to that key wait; a full key cannot send",
+        "open the sending key to see the error, and the command that drops the call; or mend the receiver",
     ),
     "overload": (
         "more calls arrive than the handler, its key or its node can take",

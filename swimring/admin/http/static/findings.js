@@ -6,11 +6,12 @@ import { badge, link, withCode } from "./parts.js";
 const FIRST_CASES = 3, FIRST_SUBJECTS = 6;
 const LABELS = { bad: "fault", warn: "warning", good: "fine" };
 
-export function showFindings({ findings, nodes, unasked, unoffered }) {
+export function showFindings({ findings, nodes, unasked, unoffered, without_sent_calls: older }) {
   const summary = find("all-well"), closed = nodes.filter((node) => !("ownership" in node)).length;
   const limits = [
     unasked && `${unasked} more were not asked.`,
     closed && `The access file hides the database, keys, old calls and web requests of ${closed}.`,
+    older && `The sent calls of ${older} are unknown, because they run an earlier release.`,
     unoffered.length && `No node offers ${unoffered.join(", ")} any more.`,
   ];
   summary.hidden = findings.length > 0;
