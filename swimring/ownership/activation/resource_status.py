@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from swimring.ownership.turns.turns import NO_TURN
+from swimring.ownership.turns.key_lock import NO_TURN
 from swimring.rpc import current_handler, is_below
 
 

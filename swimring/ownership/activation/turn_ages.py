@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from swimring.ownership.turns.turns import NO_TURN
+from swimring.ownership.turns.key_lock import NO_TURN
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

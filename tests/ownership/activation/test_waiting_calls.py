@@ -105,7 +105,7 @@ async def test_a_load_goes_on_in_the_turn_of_a_caller_that_gives_up(cluster):
     await page.start(cluster, is_open=True)
     await page.play((0, "delete"), (0.01, "write", 0, 0.8), (0.02, "write"))
     assert (page.loads, page.outcomes["write", "gave up", 1], page.outcomes["write", "ok", 1]) == (1, 1, 1)
-    assert page.node.ownership._activations.turns.locks == {}
+    assert not list(page.node.ownership.held_turns())
 
 
 @new_or_deleted
