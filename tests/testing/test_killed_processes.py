@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator  # noqa: TC003 - the signature of a ha
 import pytest
 import trio
 
-from swimring import CallError, Instrument, NodeClosed, Request, Service
+from swimring import CallError, Instrument, NodeClosed, Reminder, Request, Service, open_node
 from swimring.recipes import Presence, Topics
-from swimring.testing import also_on_kill, open_simulated_network, run_simulation
+from swimring.testing import also_on_kill, open_sim_cluster, open_simulated_network, run_simulation
 
 ENDS = pytest.mark.parametrize("end", ["crash", "freeze"])
 
@@ -185,6 +185,42 @@ def test_killed_tasks_unwind_after_the_test_without_errors_logs_or_refusals(capl
     assert effects == ["unwound"]
     assert not caplog.records
     assert logging.root.manager.disable == logging.NOTSET
+
+
+@pytest.mark.parametrize("options", [{"once": False}, {"once": True}, {"shared": True}])
+def test_a_reminder_that_waits_at_the_end_of_a_simulation_has_not_failed(options):
+    service = Service("alarms")
+    alarms = service.own_keys(int, durable=True)
+    failures, rung = [], []
+
+    class Observer(Instrument):
+        def handler_failed(self, error, **_):
+            failures.append(error)
+
+    @service.on("set")
+    async def set_alarm(request: Request) -> None:
+        await alarms.of(request).remind("ring", after=0.1)
+
+    @alarms.on_reminder("ring", **options)
+    async def ring(request: Request, reminder: Reminder) -> None:
+        rung.append(request.key)
+        await trio.sleep_forever()
+
+    async def program(cluster):
+        async with open_node(
+            service, name="a", listen="0.0.0.0:7000", advertise="a:7000", insecure=True, instruments=[Observer()],
+            storage=cluster.database.connect("a"), network=cluster.network.at("a"), host=cluster.network.host("a"),
+        ) as node:  # fmt: skip
+            await node.call(set_alarm, "ada")
+            await trio.sleep_forever()
+
+    async def main():
+        async with open_sim_cluster() as cluster:
+            await cluster.run("a", program, cluster)
+            await trio.sleep(5)
+
+    run_simulation(main, seed=0)
+    assert (rung, failures) == (["ada"], [])
 
 
 app = Service("app")
