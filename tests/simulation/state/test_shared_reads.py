@@ -9,7 +9,7 @@ import pydantic
 import pytest
 import trio
 
-from swimring import CallError, ConfigError, Reminder, Request, Service
+from swimring import CallError, ConfigError, NoSuchKey, OwnershipLost, Reminder, Request, Service
 from swimring.testing import run_simulation
 from tests.support.simulation.settled_cluster import settled_cluster
 
@@ -241,3 +241,71 @@ async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, dura
         await one.node.call(add, "ada", item)
     (line,) = logged()
     assert line.startswith("own.state of key 'ada' was changed while shop:add ran")
+
+
+def open_rooms(**options):
+    service = Service("rooms")
+    rooms = service.own_keys(list[str], durable=True, **options)
+    lines = rooms.records("lines", str)
+
+    @service.on("admit", once=True)
+    async def admit(request: Request, members: list[str] | None) -> None:
+        if members is None:
+            await rooms.of(request).delete()
+        else:
+            rooms.of(request).state = members
+            lines.of(request).append("the members have changed")
+
+    @service.on("watch", idempotent=True, shared=True)
+    async def watch(request: Request, source: str, read: str) -> AsyncIterator[list[str]]:
+        own = rooms.of(request)
+        async for _ in own.changes() if source == "key" else lines.of(request).follow():
+            yield getattr(own, read)
+
+    @service.on("read twice", idempotent=True, shared=True)
+    async def read_twice(request: Request) -> AsyncIterator[list[str]]:
+        yield rooms.of(request).view
+        await trio.sleep(1)
+        yield rooms.of(request).view
+
+    return service, admit, watch, read_twice
+
+
+@pytest.mark.parametrize("read", ["view", "state"])
+@pytest.mark.parametrize("source", ["key", "records"])
+async def test_a_follower_sees_the_last_commit(cluster, source, read):
+    service, admit, watch, _ = open_rooms()
+    [one] = await cluster.start(1, service)
+    await one.node.call(admit, "lobby", ["ada", "bob"])
+    async with one.node.open(watch, "lobby", source, read) as items:
+        assert await anext(items) == ["ada", "bob"]
+        await one.node.call(admit, "lobby", ["ada"])
+        assert await anext(items) == ["ada"]
+
+
+@pytest.mark.parametrize(
+    ("options", "outcome"),
+    [({}, []), ({"auto_create": False}, NoSuchKey), ({"initial": lambda _key: []}, OwnershipLost)],
+)
+async def test_a_follower_does_not_see_a_deleted_state(cluster, options, outcome):
+    service, admit, watch, _ = open_rooms(**options)
+    [one] = await cluster.start(1, service)
+    await one.node.call(admit, "lobby", ["bob"])
+    try:
+        async with one.node.open(watch, "lobby", "key", "view") as items:
+            await anext(items)
+            await one.node.call(admit, "lobby", None)
+            seen = await anext(items)
+    except (NoSuchKey, OwnershipLost) as error:
+        seen = type(error)
+    assert seen == outcome
+
+
+async def test_a_handler_that_does_not_follow_keeps_one_state(cluster):
+    service, admit, _, read_twice = open_rooms()
+    [one] = await cluster.start(1, service)
+    await one.node.call(admit, "lobby", ["bob"])
+    async with one.node.open(read_twice, "lobby") as items:
+        first = await anext(items)
+        await one.node.call(admit, "lobby", [])
+        assert await anext(items) == first
