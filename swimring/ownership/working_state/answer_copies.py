@@ -5,7 +5,7 @@
 
 Middleware gets the answer too, and may edit it or wait. So `KeyCall` copies it in the handler's last step.
 
-Invariant: no list, dict, set or tuple of a copy, nor a subclass, is one that a handler can change. Middleware may
+Invariant: no container of Python's library in a copy, nor a subclass, is one that a handler can change. Middleware may
 convert other objects or compare them by identity, so these stay as they are. The exception is an object with fields in
 a declared error, which travels by its annotation. Items need no copy: they are encoded before their ``send`` waits.
 """
@@ -15,10 +15,11 @@ from __future__ import annotations
 import copy
 import gc
 import marshal
-from collections import OrderedDict, defaultdict
+from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque
 from contextlib import suppress
 from functools import lru_cache
 from operator import is_
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.codec import round_trip
@@ -35,7 +36,7 @@ _PLAIN_TYPES: Final = SCALARS | {dict, list}
 """No tuples: a constant has to keep its identity."""
 _BATCH: Final = 200
 """Values that `_is_plain` looks into at once. In a cycle, each of them can be the longest list."""
-_BASES: Final = OrderedDict, dict, list, set, bytearray
+_BASES: Final = OrderedDict, dict, list, deque, set, bytearray
 """The classes that store the items of a mutable container. An `OrderedDict` keeps its order beside the dict."""
 
 
@@ -51,12 +52,12 @@ def copy_result(result: Any, *, as_received: bool) -> Any:
     if isinstance(result, Reply):
         value = copy_result(result.value, as_received=False)
         return Reply(value, result.sources, opened=result.streams, run_stream=result.run_stream)
-    # `marshal` is four times as quick as a `_Copier`, and also keeps a dict one dict that stands in two places.
+    # `marshal` is four times as quick as a `Copier`, and also keeps a dict one dict that stands in two places.
     with suppress(ValueError):  # it refuses most other classes, but turns any buffer into bytes
         raw = marshal.dumps(result)
         if _is_plain(result, most_items=len(raw)):
             return marshal.loads(raw)  # noqa: S302 - made above
-    return _Copier(copies_objects=False).copy(result)
+    return Copier(copies_objects=False).copy(result)
 
 
 def _is_plain(value: object, *, most_items: int) -> bool:
@@ -82,7 +83,7 @@ def copy_arguments(error: BaseException, errors: ErrorTypes) -> None:
     with suppress(Exception):  # the error of the handler has to leave, whatever its class does here
         if not declared and SCALARS.issuperset(map(type, error.args)):  # as in most members of a large group
             return
-        copier = _Copier(copies_objects=bool(declared))
+        copier = Copier(copies_objects=bool(declared))
         # Not ``error.args = ...``: a frozen class would refuse that.
         object.__setattr__(error, "args", copier.copy(error.args))
         names = {name for kind in declared for name in _argument_names(kind)}
@@ -97,7 +98,7 @@ def _argument_names(kind: type[Exception]) -> tuple[str, ...]:
     return tuple(argument_hints(kind) or ())
 
 
-class _Copier:
+class Copier:
     """Makes one deep copy, in which each part keeps its class. ``copy.deepcopy`` would copy any object, and slowly."""
 
     def __init__(self, *, copies_objects: bool) -> None:
@@ -129,6 +130,12 @@ class _Copier:
             return self._copy_tuple(value)
         if isinstance(value, _BASES):
             return self._copy_container(value)
+        if kind is MappingProxyType:
+            return self._note(value, MappingProxyType(self.copy(dict(value))))
+        if isinstance(value, (ChainMap, UserDict)):  # their attributes hold the items
+            made = self._note(value, copy.copy(value))
+            vars(made).update(self.copy(vars(value)))
+            return made
         if self._copies_objects:
             return self._copy_object(value)
         return value
@@ -163,6 +170,8 @@ class _Copier:
                 base.__setitem__(made, name, self.copy(item))
         elif base is list:
             list.__init__(made, map(self.copy, list.copy(value)))
+        elif base is deque:
+            deque.__init__(made, map(self.copy, list(deque.__iter__(value))), value.maxlen)
         else:
             base.__init__(made, value)
         return made

@@ -7,11 +7,12 @@ all cells.
 
 import itertools
 import random
-from collections import Counter, OrderedDict, defaultdict
+from collections import ChainMap, Counter, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
+from types import MappingProxyType
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -57,6 +58,11 @@ class WithField(Exception):
 @dataclass
 class WithObject(Exception):
     hall: Hall
+
+
+@dataclass
+class WithQueue(Exception):
+    queue: deque[list[int]]
 
 
 @attrs.define
@@ -288,7 +294,7 @@ async def test_an_answer_that_waits_after_a_pause_does_not_show_the_change_of_an
 
 
 async def test_the_law_finds_a_copy_that_is_only_shallow(cluster, monkeypatch):
-    monkeypatch.setattr(answer_copies._Copier, "copy", lambda _copier, value: value.copy())
+    monkeypatch.setattr(answer_copies.Copier, "copy", lambda _copier, value: value.copy())
     monkeypatch.setattr(answer_copies, "_is_plain", lambda _value, **_: False)
     theatre = Theatre(durable=False, one_at_a_time=True, middleware="edits")
     assert await broken_cells(cluster, theatre, [("plain", "untyped", "nested")])
@@ -355,13 +361,14 @@ async def seen_by_middleware(cluster, answer, *, durable=False):
     app = Service("shop")
     app.own_keys(int, durable=durable)
     app.error(OverQuota)
+    app.error(WithQueue)
     seen = []
 
     @app.middleware
     async def look(request: Request, call_next: CallNext) -> object:
         try:
             seen.append(await call_next(request))
-        except OverQuota as error:
+        except (OverQuota, WithQueue) as error:
             seen.append(error)
 
     @app.on("ask")
@@ -473,3 +480,19 @@ async def test_an_object_with_only_scalars_in_an_error_is_copied_once(cluster):
     quota.left = 0
     assert seen.plan == [Quota(left=1)] * 2
     assert seen.plan[0] is seen.plan[1]
+
+
+async def test_a_deque_in_an_error_has_the_items_of_its_moment(cluster):
+    queue = deque([[1]], maxlen=3)
+    seen = await seen_by_middleware(cluster, WithQueue(queue))
+    queue[0].append(2)
+    queue.append([3])
+    assert (list(seen.queue), seen.queue.maxlen) == ([[1]], 3)
+
+
+@pytest.mark.parametrize("kind", [MappingProxyType, ChainMap, UserDict])
+async def test_a_mapping_around_a_dict_has_the_items_of_its_moment(cluster, kind):
+    seats = {"row": [1]}
+    seen = await seen_by_middleware(cluster, kind(seats))
+    spoil(seats)
+    assert (type(seen), dict(seen)) == (kind, {"row": [1]})

@@ -1,0 +1,74 @@
+"""Keeps two keys from sharing the object that a function ``initial`` returns.
+
+    initial=lambda: DEFAULTS                  each user would store the changes of all others
+    initial=lambda: Mail(folders=DEFAULTS)    the same, one level down
+
+A state that has only fields is copied, and the copy differs in nothing else. But a further attribute may refer to the
+original, as an index or a bound method does. Such a state stays as it was built, and a second key that gets it fails.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.errors import ConfigError
+
+from .answer_copies import Copier
+from .memento import is_immutable, layout_of
+
+if TYPE_CHECKING:
+    from swimring.state import StateKey
+
+_MAX_PINNED: Final = 64
+
+_keys: Final[dict[int, StateKey]] = {}
+"""By the id of each state that was not copied, its key. A constant belongs to the process, and so does this table."""
+_pinned: Final[deque[object]] = deque()
+"""The latest of these states that allow no weak reference. Holding them keeps their ids in use."""
+
+
+class _NotOnlyFields(Exception):
+    """An object has a mutable attribute that is not stored."""
+
+
+class _FieldCopier(Copier):
+    def _copy_object(self, value: Any) -> Any:
+        layout = layout_of(type(value))  # type: ignore[arg-type]
+        if layout is not None and layout.leads_outside(layout.read(value)):
+            raise _NotOnlyFields
+        return super()._copy_object(value)
+
+
+def unshare(state: Any, state_key: StateKey) -> Any:
+    """Return ``state`` or its copy, which no other key has.
+
+    Raises:
+        ConfigError: it cannot be copied, and another key has got it.
+    """
+    if is_immutable(state):
+        return state
+    try:
+        made = _FieldCopier(copies_objects=True).copy(state)
+    except _NotOnlyFields:
+        _claim(state, state_key)
+        return state
+    if made is state and type(state).__hash__ is None:  # a mutable object of a registered type, such as an array
+        _claim(state, state_key)
+    return made
+
+
+def _claim(state: object, state_key: StateKey) -> None:
+    if id(state) not in _keys:
+        _keys[id(state)] = state_key
+        try:
+            weakref.finalize(state, _keys.pop, id(state))
+        except TypeError:
+            _pinned.append(state)
+            if len(_pinned) > _MAX_PINNED:
+                del _keys[id(_pinned.popleft())]
+    elif _keys[id(state)] != state_key:
+        found = f"a {type(state).__name__} that another key has got before"
+        allowed = "a new object for each key: build it in the function, or return copy.deepcopy(...) of a constant"
+        raise ConfigError(f"initial of own_keys of {state_key[0]}", found, allowed)
