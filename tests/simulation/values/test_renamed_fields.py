@@ -1,5 +1,6 @@
 """A deploy that would misread stored values does not start. Its remedies, and all other deploys, do."""
 
+import enum
 import functools
 import re
 from dataclasses import dataclass, field, make_dataclass
@@ -11,7 +12,7 @@ import pydantic
 import pytest
 import trio
 
-from swimring import ConfigError, Reminder, Request, Service, upgrade
+from swimring import ConfigError, Reminder, Request, Service, codec, upgrade
 from swimring.node.watches.layouts import find_losses, layout_of
 from swimring.recipes import KeyValue, Locks, Step, Topics, WorkflowRun, Workflows
 
@@ -285,6 +286,35 @@ class After(Owed, extra="allow"):
 class Open(Owed, extra="allow"): ...
 
 
+class Tidy(pydantic.BaseModel):
+    tidy = pydantic.model_validator(mode="before")(staticmethod(lambda fields: fields))
+
+
+def statuses(*names, kind=enum.Enum, **values):
+    """Return an enum with ``values``, or with ``names`` that are numbered as by ``auto()``."""
+    return kind("Status", values or names)
+
+
+def point(*names):
+    return NamedTuple("Place", [(name, int) for name in names])
+
+
+def by_name(kind):
+    codec.register(kind, dump=lambda member: member.name, load=kind.__getitem__)
+    return kind
+
+
+SHORT, INSERTED = statuses("OPEN", "PAID"), statuses("OPEN", "HELD", "PAID")
+
+
+@pytest.mark.parametrize("holder", [name for name in HOLDERS if name not in ("state", "union")])
+def test_a_shift_is_found_wherever_its_enum_or_tuple_is_stored(holder):
+    [loss] = losses(HOLDERS[holder](SHORT), HOLDERS[holder](INSERTED))
+    assert loss.endswith("fixed values in place of auto(), and keep PAID = 2")
+    [loss] = losses(HOLDERS[holder](point("x", "y")), HOLDERS[holder](point("x", "z", "y")))
+    assert loss.endswith("keep the positions y = 1")
+
+
 @dataclass
 class Tree:
     children: list["Tree"] = field(default_factory=list)
@@ -309,11 +339,37 @@ CHANGES = {
     "a new member": (account(pays=BANK), account(pays=CARD | method("bank", "number")), True),
     "a tuple": (account(at=NamedTuple("At", [("x", int)])), account(at=NamedTuple("At", [("y", int)])), False),
     "a class that contains itself": (Tree, Tree, False),
+    "a validator that was there": (
+        pydantic.create_model("Account", __base__=Tidy, cents=(int, 0)),
+        pydantic.create_model("Account", __base__=Tidy, owed=(int, 0)),
+        True,
+    ),
+    "a move inwards": (account("fax", at=account("zip")), account(at=account("zip", "fax")), True),
+    "a move outwards": (account(at=account("zip", "fax")), account("fax", at=account("zip")), True),
+    "no move": (account("fax", at=account("zip")), account(at=account("zip", "city")), False),
+    "two levels apart": (account("fax", at=account(of=account())), account(at=account(of=account("fax"))), False),
 }
+BOTH = {"READ": 1, "WRITE": 2}
+SHIFTS = {
+    "a member at the end": (SHORT, statuses("OPEN", "PAID", "HELD"), False),
+    "a removed member": (INSERTED, SHORT, True),
+    "a renamed member": (SHORT, statuses("OPEN", "SETTLED"), False),
+    "fixed values": (SHORT, statuses(OPEN=1, HELD=3, PAID=2), False),
+    "texts by auto": (statuses("A", "C", kind=enum.StrEnum), statuses("A", "B", "C", kind=enum.StrEnum), False),
+    "an alias": (statuses(**BOTH, USUAL=1), statuses(**BOTH, USUAL=2), False),
+    "an inserted flag": (statuses(*BOTH, kind=enum.Flag), statuses("LIST", *BOTH, kind=enum.Flag), True),
+    "combined flags": (statuses(**BOTH, ALL=3, kind=enum.Flag), statuses(**BOTH, OWN=4, ALL=7, kind=enum.Flag), False),
+    "keys": (dict[SHORT, account("cents")], dict[INSERTED, account("cents")], True),
+    "a literal": (Literal[SHORT.PAID], Literal[INSERTED.PAID], True),
+    "a registered enum": (by_name(statuses("A", "C")), by_name(statuses("A", "B", "C")), False),
+    "swapped positions": (point("x", "y"), point("y", "x"), True),
+    "a longer tuple": (point("x"), point("x", "y"), False),
+}
+CHANGES |= {name: (account(held=old), account(held=new), is_refused) for name, (old, new, is_refused) in SHIFTS.items()}
 
 
 @pytest.mark.parametrize(("old", "new", "is_refused"), CHANGES.values(), ids=CHANGES)
-def test_only_a_class_that_loses_and_gains_fields_by_no_code_is_refused(old, new, is_refused):
+def test_only_a_change_that_would_misread_stored_values_is_refused(old, new, is_refused):
     assert bool(losses(billing(old), billing(new))) is is_refused
 
 
@@ -331,6 +387,47 @@ async def test_a_rename_does_not_start_and_its_upgrade_does(cluster, place):
     await assert_refused(cluster, billing(account("owed"), place), r"loses cents and gains owed.*swimring.upgrade")
     assert await charge(old, 1) == 501
     assert await charge(await roll(cluster, old, billing(upgraded("owed"), place)), 1) == 502
+
+
+class Longer(NamedTuple):
+    x: int
+    y: int
+    z: int = 0
+
+
+def moving(fields):
+    return {"at": {**fields["at"], "fax": fields["fax"]}}
+
+
+ZIP, INNER = account("zip"), account("zip", "fax")
+REMEDIES = {
+    "enum": (SHORT.PAID, INSERTED, "fixed values.*PAID = 2", statuses(OPEN=1, HELD=3, PAID=2).PAID),
+    "tuple": (point("x", "y")(1, 2), point("x", "z", "y"), "only at the end", Longer(1, 2)),
+    "move": (
+        account("fax", at=ZIP)(5, ZIP(1)),
+        account(at=INNER),
+        "fax moves between Account and its at.*swimring.upgrade on Account",
+        upgrade(2, moving)(account(at=INNER))(INNER(1, 5)),
+    ),
+    "validator": (
+        CHANGES["a validator that was there"][0](cents=5),
+        CHANGES["a validator that was there"][1],
+        "loses cents and gains owed.*swimring.upgrade",
+        upgrade(2, renaming("cents", "owed"))(pydantic.create_model("Account", __base__=Tidy, owed=(int, 0)))(owed=5),
+    ),
+}
+
+
+@pytest.mark.parametrize(("stored", "refused", "advice", "read"), REMEDIES.values(), ids=REMEDIES)
+async def test_the_advice_of_a_refusal_keeps_the_stored_value(cluster, stored, refused, advice, read):
+    store = KeyValue("billing", type(stored), durable=True)
+    [one] = await cluster.start(1, store)
+    await store.put(one.node, "ada", stored)
+    await one.drain()
+    await assert_refused(cluster, KeyValue("billing", refused, durable=True), advice)
+    store = KeyValue("billing", type(read), durable=True)
+    [one] = await cluster.start(1, store)
+    assert await store.get(one.node, "ada") == read
 
 
 async def test_a_rename_in_the_result_of_a_step_does_not_start_and_its_upgrade_and_rollback_do(cluster):

@@ -1,0 +1,33 @@
+"""The previous release and today's start on each other's layouts, from the database and from a member."""
+
+import sys
+
+import pytest
+import trio
+
+from swimring import ConfigError
+from tests.support.releases import enum_orders
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment
+
+
+async def test_an_unchanged_program_rolls_there_and_back_and_a_shifted_enum_is_refused(previous, tmp_path):
+    storage = str(tmp_path / "orders.sqlite")
+
+    async def start_previous(*seed):
+        command = [sys.executable, "-P", enum_orders.__file__, storage, *seed]
+        await trio.run_process(command, env={**environment(), "PYTHONPATH": str(previous)})
+
+    with trio.fail_after(HANGS):
+        await start_previous()
+        async with enum_orders.serve(storage) as node:
+            await start_previous(str(node.me.address))
+        storage = str(tmp_path / "new.sqlite")  # on which the previous release has never served
+        async with enum_orders.serve(storage):
+            pass
+        await start_previous()
+        async with enum_orders.serve(storage):
+            pass
+        with pytest.raises(ConfigError, match="keep PAID = 2"):
+            async with enum_orders.serve(storage, statuses=["OPEN", "HELD", "PAID"]):
+                pass

@@ -1,0 +1,43 @@
+"""A program that stores an enum and a NamedTuple. As a script, it starts a node of any release, and reads an order."""
+
+import enum
+import sys
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import trio
+
+from swimring import open_node
+from swimring.recipes import KeyValue
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@asynccontextmanager
+async def serve(storage, seed="127.0.0.1:1", *, statuses=("OPEN", "PAID")):
+    status = enum.Enum("Status", statuses)
+
+    @dataclass
+    class Order:
+        state: status
+        at: Point
+
+    orders = KeyValue("orders", Order, durable=True)
+    async with open_node(orders, storage=storage, cluster="orders", listen="127.0.0.1:0", join=[seed]) as node:
+        if await orders.get(node, "first") is None:
+            await orders.put(node, "first", Order(status.PAID, Point(1, 2)))
+        assert await orders.get(node, "first") == Order(status.PAID, Point(1, 2))
+        yield node
+
+
+async def main():
+    async with serve(*sys.argv[1:]):
+        pass
+
+
+if __name__ == "__main__":
+    trio.run(main)
