@@ -10,6 +10,7 @@ import logging
 from typing import Final, Generic, TypeVar
 
 from swimring import RemoteProtocolError, Serializer
+from swimring.service.recipe_interface import counted_size
 
 T = TypeVar("T")
 
@@ -45,7 +46,7 @@ class ForeignValues(Generic[T]):
             ValueError: it has more than 64 KiB.
         """
         raw = self._serializer.dump(value)
-        if len(raw) > MAX_BYTES:
+        if counted_size([raw], limit=MAX_BYTES) > MAX_BYTES:
             raise ValueError(f"{self._what} has at most {MAX_BYTES} bytes, not {len(raw)}")
         return raw
 

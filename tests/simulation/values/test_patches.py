@@ -8,7 +8,7 @@ import trio
 from pydantic import create_model
 
 from swimring import Reminder, Request, Serializer, Service, Stored, upgrade
-from swimring.codec import decode, encode
+from swimring.codec import counted_size, decode, encode
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.testing import open_sim_cluster, run_simulation
 
@@ -90,3 +90,34 @@ def test_the_note_follows_a_field_that_an_upgrade_renames():
     kind = upgrade(2, rename)(create_model("Patch", mobile=(str | None, None), fax=(str | None, None)))
     raw = encode({"phone": None, "fax": None, "$members": ["set phone"]})
     assert Serializer(kind).load(raw).model_fields_set == {"mobile"}
+
+
+async def test_the_notes_do_not_count_against_the_limits_of_a_run(cluster):
+    row = create_model("Row", phone=(str | None, None))
+    flows = Workflows("flows")
+    more = flows.signal("more", list[row])
+
+    @flows.workflow("echo")
+    async def echo(run: WorkflowRun, rows: list[row]) -> list[row]:
+        return [each for each in rows[1:] + (await run.wait(more))[:1] if each.model_fields_set]
+
+    [one] = await cluster.start(1, flows)
+    rows = [row(phone=None)] * 3000  # 24 kB, and 48 kB of notes
+    await echo.start(one.node, "1", rows)
+    await more.send(one.node, "1", rows)
+    assert await echo.result(one.node, "1") == rows
+    with pytest.raises(ValueError, match="may have at most 65536"):
+        await echo.start(one.node, "2", [row(phone="5" * 60)] * 1000)
+
+
+@pytest.mark.parametrize(
+    ("row", "rows", "counted"),
+    [
+        ({"a": None, "$members": ["set *"]}, 1000, 4003),
+        ({"a": None, "$members": ["set a", "class A"]}, 1000, 22_003),
+        ({"$members": ["set " + "a" * 100_000]}, 2, 200_041 - 128 * 1024),
+    ],
+    ids=["set fields", "other notes count", "the notes have a bound"],
+)
+def test_a_limit_ignores_only_so_many_notes_of_set_fields(row, rows, counted):
+    assert counted_size([encode([row] * rows)], limit=100) == counted
