@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
-from swimring.admin.inspection.state_file import StateLine, to_document
+from swimring.admin.inspection.state_file import UNREADABLE, StateLine, to_document
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.completers import ServiceName
@@ -71,11 +71,10 @@ def find(
             span = Span(first=plan.first, end=plan.end, limit=min(left, PAGE_ROWS), reverse=order.startswith("-"))
             states, after = await read_range(lambda message, **_: ask(message), service, plan.name, span, after=after)
             for key, state in states.items():
-                if not state:
-                    damaged.append(key)
-                    continue
                 document = to_document(StateLine(key=key, state=state, reminders=[]))
-                if as_json:
+                if not state or UNREADABLE in document:
+                    damaged.append(key)
+                elif as_json:
                     documents.append(document)
                 else:
                     print_text(json.dumps(document))
