@@ -11,7 +11,7 @@ import trio.testing
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.calls import OutgoingCall, give_meaning, mark_unchanged
-from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, Overloaded
+from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, Overloaded, RetryDiverged
 from swimring.identity import FIRST_NAMED, GENERATION, AttemptCallId, CallId, TwofoldCallId
 from swimring.rpc import AttemptCalls, ReminderCalls, derive_ids
 from swimring.state import AnswerForgotten, CallAnswers, NoRoomForName
@@ -103,7 +103,7 @@ async def caller_outcomes(rng: random.Random) -> list[str]:
             request = work.request(give_meaning(OutgoingCall("bank", "debit", rng.choice("ab"), fields), None), send)
             try:
                 lines.append(str(None if request is None else await request)[:20])
-            except CallError as error:
+            except (CallError, RetryDiverged) as error:
                 lines.append(type(error).__name__)
             await trio.sleep(rng.choice([0, 0, 40]))
 
@@ -123,8 +123,11 @@ async def caller_outcomes(rng: random.Random) -> list[str]:
                     on_ambiguous=lambda call: lines.append(f"ambiguous {call.key!r}"),
                     **shared,
                 )
-            with work:
-                await make_calls(work)
+            try:
+                with work:
+                    await make_calls(work)
+            except RetryDiverged:  # the end of the work repeats a refusal that it has caught
+                lines.append("diverged")
             notes = work.notes(limit=rng.choice([100, 4096]))
             lines.append(hashlib.sha256(notes).hexdigest())
     return lines
