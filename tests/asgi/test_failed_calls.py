@@ -298,3 +298,45 @@ async def test_the_header_of_the_last_event_is_read_as_the_type_of_its_parameter
     async with serving(cluster, routes_of(service), service) as site:
         assert (await site.fetch("GET", "/shop/lines", last_event_id="3")).events[0].id == "4"
         assert (await site.fetch("GET", "/shop/lines", last_event_id="three")).status == 422
+
+
+# ---------------------------------------------------------------------------------------------------- a missing key
+
+
+async def test_a_request_without_its_key_is_told_so_and_logs_no_failure(cluster, caplog):
+    tabs = Service("tabs")
+    drinks = tabs.own_keys(int, replicas=0)
+
+    @tabs.on("add", once=True)
+    async def add(request: Request) -> None:
+        drinks.of(request).state += 1
+
+    @tabs.on("watch", idempotent=True, shared=True)
+    async def watch(request: Request) -> AsyncIterator[int]:
+        yield drinks.of(request).view
+
+    @tabs.on("talk", shared=True)
+    async def talk(channel: Channel[int, int]) -> None:
+        await channel.send(drinks.of(channel.request).view)
+
+    @tabs.on("show")
+    async def show(request: Request) -> int:
+        return drinks.of(request).state
+
+    @tabs.on("forget")
+    async def forget(request: Request) -> int:
+        return await request.node.call(show, None)
+
+    async with serving(cluster, routes_of(tabs), tabs) as site:
+        problems = [(await site.post("/tabs/add")).json, (await site.fetch("GET", "/tabs/watch")).events[-1].data]
+        async with site.connect("WS", "/tabs/talk") as socket:
+            problems.append((await socket.receive())["problem"])
+        problems.append((await site.post("/tabs/show")).json)
+        assert {(problem["status"], "add ?key=" in problem["detail"]) for problem in problems} == {(400, True)}
+        # Only its run shows that `show` needs a key, and it may have called others by then.
+        assert [problem["maybe_executed"] for problem in problems] == [False, False, False, True]
+        assert [record for record in caplog.records if record.levelname == "ERROR"] == []
+
+        # A handler that leaves out a key has a bug, for which the client is not to blame.
+        assert (await site.post("/tabs/forget?key=a")).status == 500
+        assert "calls without a key have no state" in caplog.text

@@ -14,7 +14,7 @@ from fastapi import Depends, FastAPI, WebSocket
 from fastapi.responses import Response, StreamingResponse
 
 from swimring import Caller, ConfigError, Request, Service, asgi
-from swimring.asgi.server.web_server import READ_WITHIN
+from swimring.asgi.server.stalled_clients import DOWNLOAD_WITHIN, READ_WITHIN
 from swimring.testing import open_real_cluster
 from swimring.testing.runtime.virtual_clock import skipped_seconds
 from tests.support.suite.hanging import HANGS
@@ -40,8 +40,8 @@ async def where_later(mesh: Annotated[Caller, Depends(asgi.mesh)], after: float 
 
 
 @web.get("/much")
-async def much() -> Response:
-    return Response(bytes(10_000_000))
+async def much(kind: str) -> Response:
+    return Response(bytes(10_000_000), media_type=kind)
 
 
 @web.websocket("/size")
@@ -97,16 +97,21 @@ async def test_an_idle_connection_is_closed_in_virtual_time(cluster):
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the server has this limit only on Linux")
-@pytest.mark.parametrize(("stall", "is_whole"), [(READ_WITHIN - 1, True), (READ_WITHIN + 1, False)])
-async def test_a_client_that_reads_nothing_is_cut_off_as_by_the_kernel(cluster, stall, is_whole):
+@pytest.mark.parametrize(("kind", "limit"), [("text/csv", DOWNLOAD_WITHIN), ("text/event-stream", READ_WITHIN)])
+async def test_a_client_that_reads_nothing_is_cut_off_as_by_the_kernel(cluster, caplog, kind, limit):
+    caplog.set_level("INFO", "swimring.asgi")
     await cluster.start(1, shop, web=web)
-    async with httpx.AsyncClient(trust_env=False) as client, client.stream("GET", "http://n1:8000/much") as response:
-        await trio.sleep(stall)
-        if is_whole:
+    async with httpx.AsyncClient(trust_env=False, base_url="http://n1:8000") as client:
+        async with client.stream("GET", f"/much?kind={kind}") as response:
+            await trio.sleep(limit - 1)
             assert len(await response.aread()) == 10_000_000
-        else:
+        await client.get("/where")  # a download, whose time limit must not stay with the connection
+        assert "was reset" not in caplog.text
+        async with client.stream("GET", f"/much?kind={kind}") as response:
+            await trio.sleep(limit + 1)
             with pytest.raises(httpx.ReadError):
                 await response.aread()
+    assert caplog.text.count("was reset") == 1
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="an option of Linux")

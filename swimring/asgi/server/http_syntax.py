@@ -37,9 +37,10 @@ _find_line_break: Final = re.compile(rb"[\0\n\v\f\r]").search
 class Refusal(Exception):
     """The client's bytes are no request that this server takes. It answers with ``status``, and closes."""
 
-    def __init__(self, status: int) -> None:
-        """Store ``status``."""
+    def __init__(self, status: int, cause: str) -> None:
+        """Store ``status``, and the ``cause`` that the answer names (RFC 9110, 15.5)."""
         self.status: Final = status
+        self.cause: Final = cause
 
 
 class RequestHead:
@@ -82,8 +83,16 @@ def check_beginning(data: bytes) -> None:
     """Raise `Refusal` if no head begins with ``data``, as with the hello of TLS. Its end would never come."""
     try:
         httptools.HttpRequestParser(None).feed_data(b"GET" + data.lstrip(_OF_METHODS))
-    except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-        raise Refusal(400) from None
+    except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+        raise _malformed(data, error) from None
+
+
+def _malformed(head: bytes, cause: object) -> Refusal:
+    """Return the refusal of a head that cannot be parsed."""
+    first_line = head.partition(b"\n")[0]
+    if first_line[:1].isalpha() and not first_line.isascii():
+        return Refusal(400, "the URL has characters outside ASCII: percent-encode them")
+    return Refusal(400, f"this is no request of HTTP/1.1: {cause}")
 
 
 def read_head(data: bytes) -> RequestHead:
@@ -96,20 +105,22 @@ def read_head(data: bytes) -> RequestHead:
     rest = data.lstrip(_OF_METHODS)
     head.method = data[: len(data) - len(rest)]
     if head.method == b"CONNECT":
-        raise Refusal(501)
+        raise Refusal(501, "this server is no proxy, and takes no CONNECT")
     try:
         httptools.HttpRequestParser(head).feed_data(b"GET" + rest)
     except httptools.HttpParserUpgrade:
         pass
-    except httptools.HttpParserError:
-        raise Refusal(400) from None
+    except httptools.HttpParserError as error:
+        raise _malformed(data, error) from None
     # httptools also takes several spaces in the first line, RTSP, and some folded lines.
     protocol = data[len(head.method) + len(head.target) + 2 : data.index(b"\r\n")]
+    if not (protocol.startswith(b"HTTP/") and head.method and head.target.isascii()):
+        raise _malformed(data, "its first line needs a method, a URL and a version, with one space between them")
     if (version := _VERSIONS.get(protocol)) is None:
-        raise Refusal(505 if protocol.startswith(b"HTTP/") else 400)
+        raise Refusal(505, "this server speaks only HTTP/1.0 and 1.1")
     head.version = version
-    if data.count(b"\n") != len(head.headers) + 2 or not (head.method and head.target.isascii()):
-        raise Refusal(400)
+    if data.count(b"\n") != len(head.headers) + 2:
+        raise _malformed(data, "each header needs exactly one line")
     _read_decisive_headers(head)
     return head
 
@@ -125,22 +136,26 @@ def _read_decisive_headers(head: RequestHead) -> None:
         elif name == b"content-length":
             lengths += 1
             if not value.isdigit() or len(value) > 18:
-                raise Refusal(400)
+                raise Refusal(400, "Content-Length is a number of at most 18 digits")
             head.body_size = int(value)
         elif name == b"connection":
             head.is_last |= b"close" in value.lower()
         elif name == b"transfer-encoding":
             lengths += 1
-            if is_1_0 or value.lower() != b"chunked":
-                raise Refusal(400 if is_1_0 else 501)
+            if is_1_0:
+                raise Refusal(400, "HTTP/1.0 has no Transfer-Encoding")
+            if value.lower() != b"chunked":
+                raise Refusal(501, "chunked is the only Transfer-Encoding that this server takes")
             head.body_size = None
         elif name == b"expect":
             head.awaits_continue = value.lower() == b"100-continue" and not is_1_0
         elif value.lower() == b"websocket" and head.method == b"GET":
             head.is_handshake = "upgrade" in map(str.lower, head.tokens(b"connection"))
     lacks_host = hosts == 0 and not is_1_0
-    if hosts > 1 or lacks_host or lengths > 1:
-        raise Refusal(400)
+    if hosts > 1 or lacks_host:
+        raise Refusal(400, "a request needs exactly one header Host")
+    if lengths > 1:
+        raise Refusal(400, "a request has at most one Content-Length or Transfer-Encoding")
 
 
 class SizedBody:
@@ -194,10 +209,10 @@ class ChunkedBody:
             self._framing += end - start
             try:
                 self._parser.feed_data(data[start:end])
-            except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-                raise Refusal(400) from None
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+                raise Refusal(400, f"the chunks of the body are malformed: {error}") from None
             if self._framing > MAX_HEAD:
-                raise Refusal(431)
+                raise Refusal(431, f"the trailers or chunk extensions have more than {MAX_HEAD} bytes")
             start = end
         self._tail = data[1 - len(EMPTY_LINE) :]
         part = b"".join(self._parts)
