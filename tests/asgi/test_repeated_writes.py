@@ -1,18 +1,23 @@
 """A repeated request gets the same name in every web process, and a page repeats it only while that name counts."""
 
+import json
 import shutil
 import subprocess
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import Any
+from typing import Annotated, Any
 
 import attrs
 import pydantic
 import pytest
-from fastapi import FastAPI
+import trio
+from fastapi import FastAPI, Header
 
 from swimring import Request, Service, asgi
+from swimring.asgi.generated_routes.result_route import ResultRoute
 from swimring.asgi.program_state import publish
+from swimring.ownership.deduplication import answers
 from tests.support.web.asgi_program import RunningProgram
 
 pytestmark = pytest.mark.slow
@@ -113,3 +118,79 @@ def test_a_page_that_has_slept_does_not_repeat_its_write():
     script = (files("swimring") / "asgi/generated_routes/live.js").read_text() + PAGE
     attempts = subprocess.check_output(["node", "--input-type=module"], input=script, text=True)
     assert attempts.split() == ["2", "1"]
+
+
+def places_of_0_16(route, name, sent):
+    return [json.dumps([name, sent], sort_keys=True)] if route.fields.given else []
+
+
+class Till:
+    """A durable sum, with a route for signed-in users and one for everybody."""
+
+    def __init__(self):
+        self.app, self.web = Service("till"), FastAPI()
+        sums = self.app.own_keys(int, durable=True)
+
+        @self.app.on("add", once=True)
+        async def add(request: Request, coins: int, user: str = "") -> int:
+            if coins < 0:
+                raise ValueError("no refunds")
+            sums.of(request).state += coins
+            return sums.of(request).state
+
+        async def signed_in(x_user: Annotated[str, Header()]) -> str:
+            return x_user
+
+        self.web.include_router(asgi.routes(add, given={"user": signed_in}), prefix="/given")
+        self.web.include_router(asgi.routes(add), prefix="/open")
+
+    async def add(self, prefix, name, coins, user="ada"):
+        """Return the sum, or the status of a refusal."""
+        site = RunningProgram(self.web, {})
+        answer = await site.post(f"/{prefix}/till/add?key=k", {"coins": coins}, idempotency_key=name, x_user=user)
+        return answer.json if answer.status == 200 else answer.status
+
+
+async def open_till(cluster):
+    till = Till()
+    (front,) = await cluster.start(1)
+    await cluster.start(1, till.app)
+    await cluster.settled()
+    till.web.state.swimring = front.node
+    return till
+
+
+@pytest.mark.parametrize("pause", [0, 3600], ids=["in the table", "in a receipt"])
+@pytest.mark.parametrize("prefix", ["given", "open"])
+async def test_a_header_that_has_taken_effect_is_refused_with_another_body(cluster, prefix, pause):
+    till = await open_till(cluster)
+    assert await till.add(prefix, "a", -1) == 400
+    assert await till.add(prefix, "a", 1) == 1, "a failed request leaves its header free"
+    await trio.sleep(pause)
+    assert await till.add(prefix, "b", 10) == 11
+    assert [await till.add(prefix, "a", 2), await till.add(prefix, "a", 2, "eve")] == [400, 400]
+    assert [await till.add(prefix, "a", 1), await till.add(prefix, "c", 0)] == [1, 11]
+
+
+@pytest.mark.parametrize("pause", [0, 3600], ids=["in the table", "in a receipt"])
+@pytest.mark.parametrize("old", ["first server", "second server", "owner"])
+async def test_a_request_stays_protected_beside_release_0_16(cluster, monkeypatch, old, pause):
+    till = await open_till(cluster)
+    if old == "owner":
+        monkeypatch.setattr(answers, "_by_place", lambda call: [call] if call.place else [])
+
+    @contextmanager
+    def served_by(server):
+        with monkeypatch.context() as patched:
+            if server == old:
+                patched.setattr(ResultRoute, "_places_of", places_of_0_16)
+            yield
+
+    with served_by("first server"):
+        assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
+    await trio.sleep(pause)
+    with served_by("second server"):
+        assert await till.add("open", "c", 10) == 12
+        assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
+        assert await till.add("given", "a", 1, "ada, seen later") == 400
+        assert await till.add("open", "d", 0) == 12

@@ -582,14 +582,14 @@ class Order:
 
 
 @simulated
-async def test_a_name_belongs_to_its_content_and_is_refused_with_other_given_values(network):
+async def test_a_name_belongs_to_its_content_and_is_refused_with_another_body_or_user(network):
     async with served(network) as web:
 
         async def add(content, name="a", user="ada"):
             return (await web.post("/api/shop/add?key=k", content, idempotency_key=name, x_user=user)).json
 
         assert [await add({"by": 1}), await add(b' {"by" : 1}'), await add({"by": 1}, "b")] == [1, 1, 2]
-        assert [await add({"by": 2}), await add({"by": 1})] == [4, 1]
+        assert [(await add({"by": 2}))["status"], await add({"by": 1})] == [400, 1]
         assert (await add({"by": 1}, user="eve"))["status"] == 400, "neither a second effect, nor the answer for ada"
         assert (await add({}, "n" * 256))["status"] == 400
         assert (await web.post("/api/shop/echo", idempotency_key="a")).status == 200
@@ -600,7 +600,7 @@ async def test_a_name_belongs_to_its_content_and_is_refused_with_other_given_val
 
 @simulated
 async def test_a_repetition_whose_answer_is_gone_does_not_run_and_a_full_key_refuses_new_names(network, monkeypatch):
-    monkeypatch.setattr(answers_table, "MAX_ANSWERS_BYTES", 440)
+    monkeypatch.setattr(answers_table, "MAX_ANSWERS_BYTES", 640)
     monkeypatch.setattr(answers_table, "MAX_DIGESTS", 10)
     async with served(network) as web:
         found = [await web.post("/api/shop/add?key=k", idempotency_key=str(name)) for name in [*range(16), 0]]

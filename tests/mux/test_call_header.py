@@ -154,7 +154,7 @@ LATER = st.lists(
 @pytest.mark.slow
 def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
     def message(parent, age):
-        call_id = [b"c" * 8, 2, 1, age, False, b"m" * 8, b"p" * 8, False, True, *of_id]
+        call_id = [b"c" * 8, 2, 1, age, False, b"m" * 8, b"p" * 8, False, True, b"s" * 8, *of_id]
         return with_extension([[], parent, 0, None, [], call_id, *items], flags=flags << 5)
 
     header, _ = split_request(message(None, 1000))
@@ -178,7 +178,7 @@ def test_the_input_note_is_the_seventh_item():
 @pytest.mark.parametrize("age", [None, 1.5])
 @pytest.mark.parametrize("traceparent", [None, TRACED, f"{TRACED} a=b"])
 def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):
-    second = {} if kind is CallId else {"meaning": b"meaning!"}
+    second = {} if kind is CallId else {"meaning": b"meaning!", "place": b"a place!", "second_place": b"another!"}
     once = kind(caller=b"by bytes", number=2**63 - 1, lowest=2**32, age=age, **second)
     header = CallHeader("s", "c", "k", traceparent=traceparent, once=once)
     arrived, _ = split_request(header.to_bytes())
