@@ -536,6 +536,21 @@ async def stuck_run(prometheus, tasks):
     await trio.sleep(2 * MINUTE)
 
 
+@situation("a called handler fails a run by a bug", "RunFailed", errors=[])
+@situation("a called handler fails a run by a declared error", errors=[KeyError])
+async def failed_run(prometheus, tasks, *, errors):
+    flows = Workflows("flows", errors=errors)
+
+    @flows.workflow("order")
+    async def order(run: WorkflowRun) -> None:
+        await run.call(buy, "tea")
+
+    [node] = await prometheus.start(1, flows, Shop(key_error).app)
+    await trio.sleep(2 * MINUTE)
+    await order.start(node.node, "order")
+    await trio.sleep(3 * MINUTE)
+
+
 # --------------------------------------------------------------------------------------------------------- the tests
 
 

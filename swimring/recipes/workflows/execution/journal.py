@@ -97,6 +97,13 @@ class Journal:
         self._run.arguments.put(pending.number, arguments)
         self._unsaved_bytes += sum(map(len, arguments.values()))
 
+    async def repeat_call(self, failures: list[Entry]) -> None:
+        """Write a call that has failed with these entries into the state again."""
+        arguments = await self._run.arguments.get(failures[-1].number)
+        pending = self._run.state.repeat_call(failures, now=self._run.now())
+        if arguments is not None:
+            self.add_arguments(pending, arguments)
+
     def append(self, operation_id: str, outcome: Outcome, *, asked: int | None) -> None:
         """Move an operation from the state to the journal.
 

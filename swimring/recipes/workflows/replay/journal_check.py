@@ -90,7 +90,7 @@ def check_journal(
 
     async def replay(nursery: trio.Nursery, invocation: Invocation) -> None:
         invocation.start(nursery, bind_run(function, run_id, state, rules, invocation), name=state.workflow)
-        await Replay(invocation, read_arguments, workflow=function, arguments=state.arguments).run(read, state.pending)
+        await Replay(invocation, read_arguments, workflow=function, state=state).run(read, state.pending)
         # Also check each ``decision``, an outcome that an operator has chosen for a step or call.
         for stored_id, pending in state.pending.items():
             effect = invocation.waiting.get(stored_id)
