@@ -1,4 +1,4 @@
-"""The pages "Ship it" and "Deploy a change", on three network namespaces with PostgreSQL and nginx."""
+"""The pages "Ship it" and "Rolling deploys", on three network namespaces with PostgreSQL and nginx."""
 
 import getpass
 import json
