@@ -38,7 +38,7 @@ from swimring.ownership.peers.refused_members import is_refusal
 from swimring.state import MAX_FENCE, read_copy
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from swimring.ownership.leases.context import Context
     from swimring.state import StateCopy, StateKey
@@ -77,6 +77,8 @@ class _ClaimRequest:
     """The version of the claimer's copy, in wire form."""
     unanswered: int
     """Number of nodes that have not answered."""
+    on_grace: Callable[[], None] | None
+    """Is called if a node reports that a transaction of the key may outlast the budget."""
     replies: list[ClaimReply] = field(default_factory=list)
     done: trio.Event = field(default_factory=trio.Event)
     is_abandoned: bool = False
@@ -120,7 +122,12 @@ class ClaimRequests:
         )
 
     async def ask(
-        self, names: Collection[str], state_key: StateKey, number: int, have: StateCopy | None
+        self,
+        names: Collection[str],
+        state_key: StateKey,
+        number: int,
+        have: StateCopy | None,
+        on_grace: Callable[[], None] | None = None,
     ) -> list[ClaimReply]:
         """Claim ``state_key`` from all of ``names``; return the answers of those that are not gone.
 
@@ -128,7 +135,9 @@ class ClaimRequests:
             StateUnavailable: one of them is shut out, and may have a copy.
         """
         version = None if have is None else have.versions_to_wire()
-        request = _ClaimRequest(state_key=state_key, number=number, have=version, unanswered=len(names))
+        request = _ClaimRequest(
+            state_key=state_key, number=number, have=version, unanswered=len(names), on_grace=on_grace
+        )
         for name in names:
             self._batcher.put(name, request)
         try:
@@ -167,6 +176,11 @@ class ClaimRequests:
             else:  # the peer may not have got the message
                 self._context.nursery.start_soon(self._retry, name, requests)
                 return
+        match message:
+            case [_answers, _records, list(graces), *_]:
+                for position, request in enumerate(requests):
+                    if position in graces and request.on_grace is not None:
+                        request.on_grace()
         refused = []
         for request, answer in zip(requests, self._unpack(name, message, len(requests)), strict=True):
             if answer == REFUSED:

@@ -79,8 +79,10 @@ async def test_a_round_fails_while_a_copy_is_astray(autojump_clock):
 @pytest.mark.slow
 async def test_a_round_waits_for_a_lease_and_for_the_copy_that_it_leaves(autojump_clock):
     class Busy:
+        is_repeated = False
+
         def end_soon(self):
-            return False
+            pass
 
         def ended(self):
             ownership.store.put(StateCopy(state_key=key, fence=lease.fence, sequence=1, replicas=0, state=b"\x01"))
