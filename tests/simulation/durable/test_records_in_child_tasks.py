@@ -100,6 +100,16 @@ async def test_records_are_repeated_and_not_lost_if_the_child_is_too_far_ahead(c
     assert (set(found), gaps) == (set(range(1, RECORDS + 1)), 1)
 
 
+async def test_a_reader_whose_position_was_deleted_starts_over(cluster, caplog):
+    [one] = await cluster.start(1, app)
+    await one.node.call(say, "k", [7])
+    of_earlier_life = "00.lines.1"
+    async with one.node.follow(pumped, "k", 0, **{stream_positions.POSITION: of_earlier_life}) as items:
+        items.position = of_earlier_life
+        assert await anext(items) == 7
+    assert "failed" not in caplog.text
+
+
 @app.on("greeted", idempotent=True, shared=True)
 async def greeted(request: Request) -> AsyncIterator[int]:
     async def pump():
