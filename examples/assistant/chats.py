@@ -5,8 +5,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
+import trio
+
 from swimring import Record, Request, Service
 
+from . import drafts
 from .drafts import Draft, show
 
 PAGE = 200
@@ -42,6 +45,10 @@ class Listing:
 class StillAnswering(Exception):
     """The last question is not closed yet."""
 
+    def __str__(self) -> str:
+        """Return the reason that a page shows."""
+        return "the last question is still being answered"
+
 
 app = Service("chats", errors=[StillAnswering])
 conversations = app.own_keys(Conversation, durable=True, find_by=[("tenant", "asked")])
@@ -70,6 +77,28 @@ async def watch(request: Request, after: int = 0) -> AsyncIterator[Record[Messag
     """Yield each message behind an id. When the stream breaks, it goes on behind the last one that has arrived."""
     async for record in messages.of(request).follow(after):
         yield record
+
+
+@app.on("screen", idempotent=True, shared=True)
+async def screen(request: Request, after: int = 0) -> AsyncIterator[Record[Message] | tuple[int, str]]:
+    """Yield the messages and the drafts in one stream, because a browser has six connections for all its windows."""
+    to_page, items = trio.open_memory_channel[Record[Message] | tuple[int, str]](0)
+
+    async def pass_messages() -> None:
+        async for record in messages.of(request).follow(after):
+            await to_page.send(record)  # only the very record lets a stream that breaks go on behind it
+        nursery.cancel_scope.cancel()  # the conversation was deleted
+
+    async def pass_drafts() -> None:
+        async with request.node.follow(drafts.watch, request.key) as stream:
+            async for draft in stream:
+                await to_page.send((draft.after, draft.text))  # a `Draft` would look like a record on the wire
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pass_messages)
+        nursery.start_soon(pass_drafts)
+        async for item in items:
+            yield item
 
 
 @app.on("delete", once=True)

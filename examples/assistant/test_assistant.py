@@ -169,6 +169,24 @@ async def test_a_tool_without_approval_is_not_used(cluster: SimCluster, outside:
     assert not outside.tool_keys
 
 
+@pytest.mark.usefixtures("outside")
+async def test_one_stream_has_the_drafts_and_each_message_once_until_the_deletion(cluster: SimCluster) -> None:
+    node = await start(cluster)
+    ids, texts = [], []
+    async with node.follow(chats.screen, CHAT) as items:
+        await node.call(answers.ask, CHAT, "Why?")
+        async for item in items:
+            if isinstance(item, tuple):
+                texts.append(item[1])
+                continue
+            ids.append(item.id)
+            if item.value.kind == "question":
+                cluster.owner_of(CHAT, service=chats.app).crash()
+            elif item.value.kind == "end":
+                await node.call(chats.delete, CHAT)
+    assert (ids, any(texts)) == ([1, 2, 3], True)
+
+
 @pytest.mark.usefixtures("endless_answers")
 async def test_stop_cuts_the_model_short_and_keeps_its_text(cluster: SimCluster, outside: Outside) -> None:
     node = await start(cluster)

@@ -7,15 +7,22 @@ import trio
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import started
-from tests.support.web.webdriver import open_browser
+from tests.support.web.webdriver import open_browser, wait_listening
 
 ASK = "document.getElementById('text').value = arguments[0]; document.getElementById('send').click()"
 CLICK = "for (const selector of arguments) document.querySelector(selector).click()"
 COUNT = "return document.querySelectorAll(arguments[0]).length"
 DRAFT = "return document.getElementById('draft').textContent"
+PENDING = "const line = document.getElementById('pending'); return line.checkVisibility() ? line.textContent : null"
 QUESTIONS = "return [...document.querySelectorAll('.question')].map((line) => line.textContent).join()"
 STATUS = "return document.getElementById('status').textContent"
 TITLES = "return [...document.querySelectorAll('#list a')].map((link) => link.textContent).join() === arguments[0]"
+ASK_ELSEWHERE = """
+const request = new XMLHttpRequest()
+request.open("POST", `/api/chats/ask?key=${location.hash.slice(1)}`, false)  // meanwhile the page sees no event
+request.setRequestHeader("Content-Type", "application/json")
+request.send(JSON.stringify({ text: "A refund" }));
+"""
 GO_TO = """
 const done = arguments[0]
 addEventListener("hashchange", () => done(), { once: true })
@@ -27,12 +34,7 @@ location.hash = "%s"
 async def serving(port, folder):
     command = "run", "examples.assistant.answers:services", "--name", "chat", "--admin", "off", "--http", str(port)
     async with started(*command, "--web", "examples.assistant.web:web", "--storage", f"{folder}/chat.sqlite") as node:
-        while True:
-            try:
-                await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
-                break
-            except OSError:
-                await trio.sleep(0.1)
+        await wait_listening(port)
         yield node
 
 
@@ -67,6 +69,7 @@ async def test_five_tabs_send_and_stop_and_a_hidden_one_catches_up(tmp_path):
         await browser.wait_for(GO_TO % 1)
         await wait_ends(browser, 1)
         await browser.run(CLICK, "#remove")
+        await browser.answer(agrees=True)
         await wait_ends(browser, 0)
         await browser.wait_for(GO_TO % 0)
         await wait_ends(browser, 1)
@@ -80,6 +83,28 @@ async def test_five_tabs_send_and_stop_and_a_hidden_one_catches_up(tmp_path):
         await wait_ends(browser, 0)  # it was deleted while this tab was hidden
         await ask_and_stop(browser, "Another long story")
         assert await browser.complaints() == []
+
+
+async def test_three_visible_windows_work_a_refusal_has_a_reason_and_delete_asks(tmp_path):
+    async with open_assistant(tmp_path) as (browser, url):
+        await browser.go("about:blank")
+        windows = []
+        for number in range(3):
+            windows.append(await browser.new_tab(in_new_window=True))
+            await browser.go(f"{url}#{number}")
+            await ask_and_stop(browser, f"A long story {number}")
+        for window in windows:
+            await browser.switch_to(window)
+            assert await browser.run("return document.visibilityState") == "visible"
+
+        await browser.run(CLICK, "#remove")
+        await browser.answer(agrees=False)
+        await browser.run(ASK_ELSEWHERE + ASK, "Too late")
+        assert "still being answered" in await browser.until("return document.getElementById('trouble').textContent")
+        await browser.until(COUNT, ".approval button")
+        assert (await browser.run(QUESTIONS), await browser.run(PENDING)) == ("A long story 2,A refund", "Too late")
+        await browser.reload()
+        assert await browser.until(PENDING) == "Too late"
 
 
 async def test_the_page_fits_a_phone_and_can_be_scrolled_while_it_streams(tmp_path):
@@ -127,6 +152,7 @@ async def test_a_slow_link_doubles_wipes_and_deletes_nothing_by_mistake(tmp_path
 
         # The late answer to Delete leaves the user in the conversation that they have gone to.
         await browser.run(CLICK, "#remove")
+        await browser.answer(agrees=True)
         await browser.wait_for(GO_TO % "b")
         await browser.until(TITLES, "long b")
         await wait_ends(browser, 1)
@@ -143,7 +169,9 @@ async def test_the_page_says_when_the_server_is_gone_and_goes_on_when_it_is_back
                 assert not await browser.run(STATUS)
             await browser.until(STATUS)
             await browser.run(ASK, "Still there?")
+            assert await browser.run(PENDING) == "Still there?"
             async with serving(port, tmp_path):
                 await wait_ends(browser, 2)
                 await browser.until(f"{STATUS} === ''")
                 assert await browser.run(QUESTIONS) == "A long story,Still there?"
+                assert await browser.run(PENDING) is None

@@ -98,6 +98,7 @@ async def test_an_answer_survives_a_reload_and_a_kill_and_can_be_stopped(monkeyp
             await browser.run(CLICK, "#stop")
             await browser.until(HAS_ENDS, 1)
             await browser.run(CLICK, "#remove")
+            await browser.answer(agrees=True)
             await browser.until(TITLES, "A long story")
 
 

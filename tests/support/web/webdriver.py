@@ -54,9 +54,9 @@ class Browser:
     async def go(self, url: str) -> None:
         await self._do("url", {"url": url})
 
-    async def new_tab(self) -> str:
-        """Open a tab in front of the others, and return its handle."""
-        handle = (await self._do("window/new", {"type": "tab"}))["handle"]
+    async def new_tab(self, *, in_new_window: bool = False) -> str:
+        """Open a tab in front of the others, or in a window beside theirs, and return its handle."""
+        handle = (await self._do("window/new", {"type": "window" if in_new_window else "tab"}))["handle"]
         await self.switch_to(handle)
         return handle
 
@@ -89,6 +89,18 @@ class Browser:
         buttons = [{"type": each, "button": 0} for each in ("pointerDown", "pointerUp")]
         steps = [{"type": "pointerMove", "x": x, "y": y}, *buttons]
         await self._do("actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": steps}]})
+
+    async def answer(self, *, agrees: bool) -> None:
+        """Answer the question of ``confirm()``; fail if none is open."""
+        await self._do("alert/accept" if agrees else "alert/dismiss", {})
+
+    async def call_itself(self, user_agent: str) -> None:
+        await self._chrome("Emulation.setUserAgentOverride", {"userAgent": user_agent})
+
+    async def without_other_hosts(self) -> None:
+        """Fail this tab's requests to a CDN, all of which use HTTPS."""
+        await self._chrome("Network.enable", {})
+        await self._chrome("Network.setBlockedURLs", {"urls": ["https://*"]})
 
     async def show(self, *, width: int, height: int = 900, theme: str = "light", motion: str = "no-preference") -> None:
         """Set the size of the screen and the preferred theme."""
@@ -152,6 +164,17 @@ async def open_browser() -> AsyncIterator[Browser]:
         finally:
             driver.kill()
             nursery.cancel_scope.cancel()
+
+
+async def wait_listening(port: int) -> None:
+    """Wait until a web server of this machine takes connections."""
+    while True:
+        try:
+            await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
+        except OSError:
+            await trio.sleep(0.1)
+        else:
+            return
 
 
 async def _run(command: list[str], *, task_status: trio.TaskStatus[trio.Process]) -> None:
