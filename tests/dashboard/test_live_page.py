@@ -15,9 +15,10 @@ from tests.support.system.free_ports import free_port
 from tests.support.system.processes import started, swimring
 from tests.support.web.web_shop import news, prices
 from tests.support.web.web_workers import serving_workers, wait_members
-from tests.support.web.webdriver import open_browser
+from tests.support.web.webdriver import open_browser, wait_listening
 
 SHOP = "tests.support.web.web_shop"
+STATUS = "return document.getElementById('status').textContent"
 EXACT = """
 const done = arguments[0];
 import("/api/live.js").then(async ({ call }) => {
@@ -107,10 +108,41 @@ async def test_the_page_of_a_new_project_counts_a_vote_that_outlasts_its_node(tm
                     node = int(re.search(r"process (\d+)", await dev.wait_said(" serves at "))[1])
                     if votes == "1":
                         await browser.go(f"http://127.0.0.1:{port}/")
+                    await browser.until(f"{STATUS} === '' && !document.querySelector('button').disabled")
                     await browser.run("document.querySelector('button').click()")
                     await browser.until("return document.querySelector('output').textContent === arguments[0]", votes)
                     (tmp_path / "page.png").write_bytes(await browser.picture())
                     os.kill(node, signal.SIGKILL)
+
+
+async def test_the_page_of_a_new_project_shows_an_outage_and_a_vote_that_it_could_not_send(tmp_path):
+    port = free_port()
+    command = "run", "app:app", "--admin", "off", "--http", str(port)
+    with trio.fail_after(2 * HANGS):
+        assert (await swimring("new", str(tmp_path / "poll"), "--template", "web"))[0] == 0
+        async with open_browser() as browser, started(*command, cwd=tmp_path / "poll") as node:
+            await wait_listening(port)
+            await browser.without_other_hosts()
+            await browser.go(f"http://127.0.0.1:{port}/docs")
+            assert await browser.run("return [document.body.innerText.trim(), document.links[0].href]") == [
+                "openapi.json",
+                f"http://127.0.0.1:{port}/openapi.json",
+            ]
+
+            await browser.call_itself("Mozilla/5.0 (Linux; Android 12; CUBOT KingKong 7) Mobile Safari/537.36")
+            await browser.go(f"http://127.0.0.1:{port}/")
+            await browser.run("document.querySelector('button').click()")
+            await browser.until("return document.querySelector('output').textContent === '1'")
+            assert await browser.run(STATUS) == ""
+
+            node.process.kill()
+            assert "Disconnected" in await browser.until(STATUS)
+            assert await browser.run("return document.querySelectorAll('button:enabled').length") == 0
+
+            # A vote from just before the page has noticed. The clock jumps beyond the time of its retries.
+            await browser.run("document.querySelector('button').onclick(); Date.now = () => Infinity")
+            problem = await browser.until("return document.getElementById('problem').textContent")
+            assert problem == "Your vote for tea may not have been counted: the server does not answer"
 
 
 async def test_the_page_of_the_guide_votes_over_a_websocket(tmp_path):
