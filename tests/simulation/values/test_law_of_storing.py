@@ -49,8 +49,9 @@ NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
 GOOD_KEYS = ["a", "b", "1", "$map", b"a"]
 ODD_KEYS = [1, 2**70, 1.5, None, True, UUID(int=1), NOON, NOON.date(), (1, 2), Colour.RED, Rank.FIRST, "\ud800"]
 GOOD = [None, True, -1, 2**70, 0.5, float("inf"), "é", b"\xff", Decimal("1.50"), UUID(int=1), NOON, {"a"}]
+GOOD += [Colour.RED, Rank.FIRST, bytearray(b"a"), frozenset("a")]  # these come back as their base
 ODD = [
-    Colour.RED, Rank.FIRST, bytearray(b"a"), frozenset("a"), {1}, 2**5000, Decimal("NaN"), "\ud800", date(2026, 7, 1),
+    {1}, 2**5000, Decimal("NaN"), "\ud800", date(2026, 7, 1),
     NOON.replace(tzinfo=None), object(), Headers(raw=[(b"a", b"1")]), Headers(raw=[(b"a", b"1"), (b"a", b"2")]),
     *(reduce(lambda inner, _: [inner], range(levels), 0) for levels in (28, 29, 30, 31, 32)),
 ]  # fmt: skip
@@ -120,9 +121,15 @@ def registered(rng):
     return Case(kind, kind(box(draw_untyped(rng))), lambda value: plain(value.box.held))
 
 
+def types_in(value):
+    if isinstance(value, (Mapping, list, tuple)):
+        return " ".join(map(types_in, value.items() if isinstance(value, Mapping) else value))
+    return type(value).__name__
+
+
 def result_of_down(rng):
     """The class has only text. Its `up` either ignores what `down` has returned, or depends on each type in it."""
-    held, show = draw_untyped(rng), rng.choice([lambda _held: "", lambda held: ascii(described(held))])
+    held, show = draw_untyped(rng), rng.choice([lambda _held: "", types_in, types_in])
     kind = make_dataclass("Down", [("text", str)])
     upgrade(2, lambda old: {"text": show(old["held"])}, down=lambda _new: {"held": held})(kind)
     return Case(kind, kind(show(held)), lambda value: value.text)
