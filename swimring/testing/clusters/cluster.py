@@ -85,8 +85,8 @@ class Cluster(Protocol):
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         ...
 
-    async def settled(self) -> float:
-        """Wait until all `awake` nodes see exactly each other alive and have the same rings."""
+    async def settled(self, *, sent_calls: bool = False) -> float:
+        """Wait until all `awake` nodes agree on members and rings, and with ``sent_calls`` until those have arrived."""
         ...
 
     def load(

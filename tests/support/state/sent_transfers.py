@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 import trio
 
 from swimring import CallError, Request, Service
-from swimring.service import builtin_api
 
 KEYS = [f"wallet {number}" for number in range(8)]
 BANK = "bank"
@@ -62,11 +61,6 @@ async def show(request: Request) -> Wallet:
     return wallets.of(request).state
 
 
-async def waiting_calls(node, server):
-    page = await node.peer(server.name).call(builtin_api.count_due, None, "wallets", after=b"")
-    return sum(group.due for group in page.groups if group.kind == "sent call")
-
-
 async def check_law(cluster, *, rate, pause):
     """Make random transfers through a drain, a partition and a crash, which are ``pause`` seconds apart."""
     dice = random.Random(cluster.seed)
@@ -96,10 +90,7 @@ async def check_law(cluster, *, rate, pause):
         third.crash()
         await trio.sleep(pause)
         await third.restart()
-    await cluster.settled()
-    with trio.fail_after(400):
-        while await waiting_calls(node, first):  # noqa: ASYNC110 - an operator polls, too
-            await trio.sleep(1)
+    await cluster.settled(sent_calls=True)
     found = [await node.call(show, key) for key in (*KEYS, BANK)]
     assert sum(wallet.coins for wallet in found) == 0, "the sum has changed"
     assert sum(wallet.disorders for wallet in found) == 0, "a call has overtaken another"
