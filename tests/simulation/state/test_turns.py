@@ -126,3 +126,18 @@ def test_calls_that_a_handler_does_not_wait_for_take_their_turn_after_it(seed: i
             assert await asker.node.call(accounts.add, "k", 0) == 2
 
     run_simulation(scenario, seed=seed)
+
+
+async def test_the_refusal_of_a_cycle_names_its_keys(cluster) -> None:
+    app = Service("wallets")
+    wallets = app.own_keys(int, replicas=0)
+
+    @app.on("pay", once=True)
+    async def pay(request: Request, others: list[str]) -> None:
+        wallets.of(request).state += 1
+        await request.node.call(pay, others[0], others[1:])
+
+    first, _ = await cluster.start(2, app)
+    await cluster.settled()
+    with pytest.raises(CallError, match=r"3 keys call each other.*wallets:pay of key 'a'.*'c'.*'b'.*'a'"):
+        await first.node.call(pay, "a", ["b", "c", "a"])
