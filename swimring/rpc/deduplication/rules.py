@@ -159,7 +159,7 @@ def age_to_send(plan: Plan, age: float, *, is_replaced: bool) -> float | None:
 
 
 def plan_after_refusal(
-    noted: Outcome | None, *, are_complete: bool, may_have_run: bool, is_replaced: bool
+    noted: Outcome | None, *, are_complete: bool, may_have_run: bool, is_replaced: bool, is_sent_call: bool = False
 ) -> IfForgotten:
     """Return what follows if the owner refuses a call because it cannot tell whether that has run.
 
@@ -167,7 +167,10 @@ def plan_after_refusal(
     """
     if may_have_run or is_replaced:
         return IfForgotten.FAIL
-    return RULES[noted, are_complete].if_forgotten
+    plan = RULES[noted, are_complete].if_forgotten
+    if plan is IfForgotten.GUESS and is_sent_call:  # a refusal stops no work here: the call leaves its line
+        return IfForgotten.FAIL
+    return plan
 
 
 # How the note of a call changes. It is IN_DOUBT while the call is sent, and stays so if the attempt is cancelled.

@@ -1,22 +1,25 @@
 """The bytes of a key's table of answers, from which a repeated call with ``once=True`` is answered.
 
 An answer stands under the id of its call: 8 bytes for the ``caller``, and a number. `table.py` decides when it is
-forgotten. Besides the answers, the table has three things:
+forgotten. Besides the answers, the table has four things:
 
 - A mark on each answer whose call has left the key *unchanged*. Such a call may run again, so that a timer that polls
   the key with the same call gets a new answer.
 - Two facts about the key's *receipts*, the forgotten answers that a durable key still has in its database.
 - *Digests*: the hashes of named calls (``repeated_as``) whose answers were forgotten early, for lack of space.
+- *Sent calls*: the hashes of the calls of ``own.send`` that have taken effect in the last minute.
 
 Nodes of all releases carry these bytes, so the format never changes. Release 0.3 knows only groups of answers, and none
-of these three. Therefore they look like answers too, but only in the bytes:
+of these four. Therefore they look like answers too, but only in the bytes:
 
     table      = `_HEAD`, receipts?, group*, digests?
     group      = `_GROUP`, entry*
     entry      = `_ENTRY`, the answer. An empty one under ``number | MARK_BIT`` marks that answer as unchanged. No
                  call has that bit in its number
     receipts   = a group of `_RECEIPTS_CALLER` with one entry, a `_RECEIPTS`
-    digests    = a group of `_DIGESTS_CALLER`. Each entry has hashes, and its number is the time that they have left
+    digests    = a group of `_DIGESTS_CALLER`. Each entry has hashes, and its number is the time that they have left.
+                 The entry 0 is a map of extensions in CBOR. Release 0.16 takes it for expired digests, and drops it
+                 when it adds an answer. So `SentCalls` that are found lack no call
 
 Stored times are milliseconds by the clock of the node that has encoded them. Nodes have different clocks, so a reader
 counts them back from the moment of its reading. That makes all answers younger than they are, which is safe: more calls
@@ -30,6 +33,8 @@ import struct
 from typing import Final, NamedTuple
 
 from swimring._internal.call_id import CALLER_ID_SIZE, MARK_BIT, CallId
+from swimring.codec import decode, encode
+from swimring.errors import RemoteProtocolError
 
 _HEAD: Final = struct.Struct(">qq")
 """When the table was encoded, and when the youngest forgotten answer was given."""
@@ -41,6 +46,7 @@ _RECEIPTS: Final = struct.Struct(">q?")
 """`Receipts.missing_until`, counted from the time of its group, and `Receipts.exist`."""
 _RECEIPTS_CALLER: Final = b"\xff" * CALLER_ID_SIZE
 _DIGESTS_CALLER: Final = bytes(CALLER_ID_SIZE)
+_EXTENSIONS: Final = 0
 _NEVER: Final = -(2**63)
 """The stored form of the time ``-math.inf``."""
 
@@ -172,6 +178,14 @@ class Receipts(NamedTuple):
     """Whether the key has stored any receipt, as far as the table knows. If not, no call has to read the database."""
 
 
+class SentCalls(NamedTuple):
+    """What a table knows about the sent calls that have taken effect, beyond their answers."""
+
+    missing_until: float
+    """When the youngest one was answered whose hash may be missing; ``-math.inf`` if none."""
+    hashes_by_end: dict[int, bytes]
+
+
 class DecodedTable(NamedTuple):
     """The arguments of `encode_table`, in the time of the reader."""
 
@@ -180,6 +194,7 @@ class DecodedTable(NamedTuple):
     receipts: Receipts | None
     digests: list[tuple[float, bytes]]
     """Pairs of a time, and the joined hashes that expire at that time."""
+    sent_calls: SentCalls | None
 
 
 # ------------------------------------------------------------------------------------------------------------- encoding
@@ -208,12 +223,14 @@ def _encode_receipts(receipts: Receipts, forgotten_ms: int) -> bytes:
     return head + _ENTRY.pack(0, _RECEIPTS.size) + _RECEIPTS.pack(missing_until, receipts.exist)
 
 
-def encode_digests(hashes_by_end: dict[int, bytes], now: float) -> bytes:
+def encode_digests(hashes_by_end: dict[int, bytes], sent_calls: SentCalls | None, now: float) -> bytes:
     """Return the last part of a table."""
-    parts = [_GROUP.pack(_DIGESTS_CALLER, math.ceil(now * 1000), 0, len(hashes_by_end))]
-    for end, hashes in hashes_by_end.items():
-        parts.append(_ENTRY.pack(math.ceil((end - now) * 1000), len(hashes)) + hashes)
-    return b"".join(parts)
+    entries = {math.ceil((end - now) * 1000): hashes for end, hashes in hashes_by_end.items()}
+    if sent_calls is not None:
+        by_time_left = [[end - now, hashes] for end, hashes in sent_calls.hashes_by_end.items()]
+        entries[_EXTENSIONS] = encode({"sent": [now - sent_calls.missing_until, by_time_left]})
+    head = _GROUP.pack(_DIGESTS_CALLER, math.ceil(now * 1000), 0, len(entries))
+    return head + b"".join(_ENTRY.pack(number, len(entry)) + entry for number, entry in entries.items())
 
 
 # ------------------------------------------------------------------------------------------------------------- decoding
@@ -228,16 +245,17 @@ def decode_table(record: bytes, now: float) -> DecodedTable | None:
         clock_shift = now - encoded_ms / 1000
         found = _decode_groups(record, clock_shift)
         receipts = _decode_receipts(found.pop(_RECEIPTS_CALLER, None))
-    except struct.error:
+        last_part = found.pop(_DIGESTS_CALLER, None)
+        sent_calls = _decode_sent_calls(last_part)
+    except (struct.error, RemoteProtocolError, TypeError, ValueError, OverflowError):
         return None
-    digests = _decode_digests(found.pop(_DIGESTS_CALLER, None))
     groups = Groups()
     for group in found.values():
         groups.restore(group)
     forgotten_at = -math.inf
     if forgotten_ms != _NEVER:
         forgotten_at = clock_shift + forgotten_ms / 1000
-    return DecodedTable(groups, forgotten_at, receipts, digests)
+    return DecodedTable(groups, forgotten_at, receipts, _decode_digests(last_part), sent_calls)
 
 
 def _decode_groups(record: bytes, clock_shift: float) -> dict[bytes, Group]:
@@ -269,4 +287,17 @@ def _decode_receipts(group: Group | None) -> Receipts | None:
 def _decode_digests(group: Group | None) -> list[tuple[float, bytes]]:
     if group is None:
         return []
-    return [(group.answered_at + left / 1000, group.answer(left)) for left in group.entries]
+    return [(group.answered_at + left / 1000, group.answer(left)) for left in group.entries if left != _EXTENSIONS]
+
+
+def _decode_sent_calls(group: Group | None) -> SentCalls | None:
+    if group is None or _EXTENSIONS not in group.entries:
+        return None
+    match decode(group.answer(_EXTENSIONS)):
+        case {"sent": [missing_for, by_time_left, *_]}:
+            hashes_by_end: dict[int, bytes] = {}
+            for left, hashes in by_time_left:
+                end = math.ceil(group.answered_at + left)
+                hashes_by_end[end] = hashes_by_end.get(end, b"") + hashes
+            return SentCalls(group.answered_at - missing_for, hashes_by_end)
+    return None

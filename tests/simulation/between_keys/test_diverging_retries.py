@@ -6,7 +6,16 @@ from dataclasses import dataclass, field, make_dataclass
 import pytest
 import trio
 
-from swimring import CallError, HandlerFailed, Reminder, Request, RetryDiverged, Service, retries_may_differ
+from swimring import (
+    CallError,
+    HandlerFailed,
+    Reminder,
+    Request,
+    RetryDiverged,
+    Service,
+    Unreachable,
+    retries_may_differ,
+)
 from swimring.calls import OutgoingCall, hash_of_meaning
 from swimring.recipes import KeyValue, SortedSets, Step, Topics, WorkflowRun, Workflows
 from swimring.service import builtin_api
@@ -80,7 +89,7 @@ KINDS = pytest.mark.parametrize("kind", ["reminder", "step"])
 
 @KINDS
 @pytest.mark.parametrize("end", ["error", "crash"])
-@pytest.mark.parametrize("form", ["plain", "caught", "named", "after a failed try"])
+@pytest.mark.parametrize("form", ["plain", "caught", "named", "after a failed try", "call_many", "for_each"])
 async def test_a_new_price_is_refused_and_the_work_waits_for_an_operator(cluster, caplog, kind, end, form):
     async def work(node, attempt):
         caller = node.repeated_as("order 1") if form == "named" else node
@@ -89,7 +98,12 @@ async def test_a_new_price_is_refused_and_the_work_waits_for_an_operator(cluster
             with pytest.raises(HandlerFailed):
                 await caller.call(shop.debit, "ada", 401)
         with suppress(RetryDiverged) if form == "caught" else nullcontext():
-            await caller.call(shop.debit, "ada", 400 + attempt)
+            if form == "call_many":
+                await node.call_many(shop.debit, ["bob", "ada"][attempt - 1 :], 400 + attempt)
+            elif form == "for_each":
+                await node.at_once(2).for_each(["ada"], lambda key: node.call(shop.debit, key, 400 + attempt))
+            else:
+                await caller.call(shop.debit, "ada", 400 + attempt)
         if attempt == 1:
             await shop.crash() if end == "crash" else 1 / 0
 
@@ -97,7 +111,9 @@ async def test_a_new_price_is_refused_and_the_work_waits_for_an_operator(cluster
     await shop.begin(cluster)
     assert (await shop.debits(), shop.attempts) == ([401], 2)
     [line] = logged(caplog, "once.diverged")
-    assert all(words in line for words in ("bank:debit of key 'ada'", "beforehand", "retries_may_differ"))
+    assert all(
+        words in line for words in ("bank:debit of key 'ada'", "changed class", "beforehand", "retries_may_differ")
+    )
 
 
 @KINDS
@@ -163,6 +179,19 @@ async def test_a_correct_retry_is_not_refused(cluster, caplog, kind, form):
 
 
 @KINDS
+@pytest.mark.parametrize("form", ["call", "call_many"])
+async def test_a_further_key_of_call_many_takes_the_place_of_no_later_call(cluster, caplog, kind, form):
+    async def work(node, attempt):
+        await node.call_many(shop.debit, ["bob", "ada"][:attempt], 1)
+        await (node.call(shop.debit, "ada", 2) if form == "call" else node.call_many(shop.debit, ["ada"], 2))
+        assert attempt > 1
+
+    shop = Shop(kind, work)
+    await shop.begin(cluster)
+    assert (await shop.debits(), shop.is_done, logged(caplog, "once.diverged")) == ([2, 1], True, [])
+
+
+@KINDS
 @pytest.mark.parametrize("first", ["look", "debit"])
 async def test_a_retry_may_leave_out_the_call_by_which_an_error_was_mended(cluster, caplog, kind, first):
     async def work(node, attempt):
@@ -201,6 +230,33 @@ def wallets():
         return coins.of(request).state
 
     return app, add, show
+
+
+@pytest.mark.parametrize("end", ["error", "refused call", "cancellation"])
+@pytest.mark.parametrize("second", ["refund", "report", "other key"])
+async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster, end, second):
+    (app, add, show), shipped = wallets(), []
+    faults = [{"error": OSError(), "refused call": Unreachable("no carrier"), "cancellation": None}[end]]
+
+    @app.on("checkout", once=True)
+    async def checkout(request: Request) -> None:
+        await request.node.call(add, "ada", 30)
+        try:
+            if faults:
+                raise faults.pop() or await trio.sleep_forever()
+        except BaseException:
+            with trio.CancelScope(shield=True), retries_may_differ() if second == "report" else nullcontext():
+                await request.node.call(add, "bob" if second == "other key" else "ada", -30 * (second == "refund"))
+            raise
+        shipped.append(request.key)
+
+    node = await start(cluster, 2, app)
+    for _ in range(2):
+        with suppress(CallError, OSError, RetryDiverged), trio.move_on_after(5):
+            await node.repeated_as("request").call(checkout, "order")
+        await trio.sleep(400)  # the key closes
+        await node.call(add, "order", 1)  # and forgets its old answers
+    assert (shipped, await node.call(show, "ada")) == (([], 0) if second == "refund" else (["order"], 30))
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
