@@ -226,3 +226,30 @@ async def test_a_repair_overwrites_a_transfer_unless_it_has_arrived(cluster, pau
     await trio.sleep(10)
     await operate("write_state", state=state, reminders=reminders, replace=True)
     assert sum([(await one.node.call(wallets.show, user)).coins for user in ("ada", "bob")]) == total
+
+
+@pytest.mark.parametrize("version", ["diverges", "repeats its call"])
+async def test_a_renewal_is_paid_once_although_its_price_changes_before_the_retry(cluster, caplog, version):
+    prices, receipts = [12, 10], []
+
+    async def current_price():
+        return prices.pop()
+
+    async def send_receipt(user):
+        receipts.append(user)
+        if len(receipts) == 1:
+            raise ConnectionError
+
+    mark = f"# a retry that {version}"
+    wallets = program_of(PAGE, "# wallets.py", mark, current_price=current_price, send_receipt=send_receipt)
+
+    @wallets.app.on("set", once=True)
+    async def set_reminder(request: Request) -> None:
+        await wallets.wallets.of(request).remind("renew", after=0)
+
+    [server] = await cluster.start(1, wallets.app)
+    await server.node.call(getattr(wallets, "subscribe", set_reminder), "club")
+    await trio.sleep(70)
+    assert (await server.node.call(wallets.show, "ada")).coins == 90
+    is_refused = "wallets:pay of key 'ada' was not made: in its place" in caplog.text
+    assert (is_refused, len(receipts)) == ((True, 1) if version == "diverges" else (False, 2))
