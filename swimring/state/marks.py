@@ -72,14 +72,18 @@ def read_mark(wire: object) -> Mark:
     raise RemoteProtocolError("malformed mark of records")
 
 
-def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminders:
-    """Return the reminders to store.
+def loses_mark(reminders: Reminders, mark: Mark | None) -> bool:
+    """Return whether the mark alone would take a row beyond `MAX_REMINDERS`, which release 0.16 does not read.
 
-    No release reads more than `MAX_REMINDERS`. A key with records is held below that. A key with only receipts is not,
-    because released programs may set that many: it loses the name of its receipts, which then count as unknown.
+    A key with records is held below that, unless it uses its reserve. A key with only receipts is not, because released
+    programs may set that many: it loses the name of its receipts, which then count as unknown.
     """
-    # Only a key without records can have so many reminders that the mark does not fit.
-    if mark is None or len(reminders) >= MAX_REMINDERS:
+    return len(reminders) == MAX_REMINDERS and mark is not None and not mark.life
+
+
+def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminders:
+    """Return the reminders to store."""
+    if mark is None or loses_mark(reminders, mark):
         return reminders
     return *reminders, StoredReminder(name=_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
 

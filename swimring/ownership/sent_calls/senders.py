@@ -89,7 +89,7 @@ class Senders:
     def _on_copy_changed(self, before: StateCopy | None, after: StateCopy | None) -> None:
         self.schedule.follow(before, after)
         if after is not None and (outbox := self._outboxes.get(after.state_key)) is not None:
-            outbox.wake()
+            outbox.on_commit()
 
     def on_resumed(self) -> None:
         """Begin the calls that have become due during a pause of the reminders, beside those that still run."""

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring._internal.value_class import value_class
 from swimring.errors import LocalProtocolError
-from swimring.state import MAX_STATE_BYTES
+from swimring.state import MAX_STATE_BYTES, for_handlers, of_outbox, size_of_reminders
 
 if TYPE_CHECKING:
     from swimring.codec import UnknownFields
     from swimring.service import OwnedKeys, ValidState
+    from swimring.state import Reminders
 
 
 @value_class
@@ -42,12 +43,16 @@ def open_state(owned: OwnedKeys[Any], raw: bytes) -> tuple[Any, UnknownFields, V
     return *decode_state(owned, raw), None
 
 
-def too_large(state_size: int, reminders_size: int) -> LocalProtocolError:
+def too_large(state_size: int, reminders: Reminders) -> LocalProtocolError:
     """Return the error for a state that no write can store together with its reminders."""
     found = f"a state of {state_size} bytes"
-    if reminders_size:
-        found += f", and reminders of {reminders_size}"
-    remedy = "keep what grows in records(), or spread it over more keys"
-    return with_code(
-        ErrorCode.TOO_LARGE, LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored: {remedy}")
-    )
+    own_size = size_of_reminders(for_handlers(reminders))
+    if own_size:
+        found += f", and reminders of {own_size}"
+    if state_size + own_size > MAX_STATE_BYTES:
+        problem = f"; at most {MAX_STATE_BYTES} are stored: keep what grows in records(), or spread it over more keys"
+    else:
+        waiting = of_outbox(reminders)
+        problem = f", does not fit beside {len(waiting)} sent calls of {size_of_reminders(waiting)} bytes: "
+        problem += "mend their receivers, or spread the calls over more keys"
+    return with_code(ErrorCode.TOO_LARGE, LocalProtocolError(found + problem))

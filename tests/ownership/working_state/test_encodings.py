@@ -1,14 +1,18 @@
 """Which encodings of a state can cause a rollback, and which only look."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from swimring import LocalProtocolError, Service
 from swimring.ownership.working_state.working_state import WorkingState
 from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog
 
+LEASE = SimpleNamespace(backend=SimpleNamespace(has_reserve=lambda: True))
+
 
 def key_with(state):
-    key = WorkingState(Service("pages").own_keys(bytes, replicas=0), "home", None)
+    key = WorkingState(Service("pages").own_keys(bytes, replicas=0), "home", LEASE)
     key.log = WriteLog(None, None, NO_STATE, lambda _name: False)
     key.assign(state)
     return key

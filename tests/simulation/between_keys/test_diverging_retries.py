@@ -250,12 +250,12 @@ async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster
             raise
         shipped.append(request.key)
 
-    node = await start(cluster, 2, app)
-    for _ in range(2):
+    node = await start(cluster, 1, app)
+    for pause in 0, 400:
+        await trio.sleep(pause)  # the key closes
+        await node.call(add, "order", 1)  # and forgets its old answers
         with suppress(CallError, OSError, RetryDiverged), trio.move_on_after(5):
             await node.repeated_as("request").call(checkout, "order")
-        await trio.sleep(400)  # the key closes
-        await node.call(add, "order", 1)  # and forgets its old answers
     assert (shipped, await node.call(show, "ada")) == (([], 0) if second == "refund" else (["order"], 30))
 
 

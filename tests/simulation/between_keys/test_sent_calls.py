@@ -200,6 +200,30 @@ async def test_a_full_key_names_the_destination_that_holds_most(cluster):
         await post.send(("carl", 1))
 
 
+async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_reminders(cluster):
+    post = Post()
+
+    @post.app.on("answer", once=True)
+    async def answer(request: Request) -> None:
+        await post.senders.of(request).send(post.add, "bob", 1)
+        await post.senders.of(request).remind("ring", after=600)
+
+    @post.app.on("ask", once=True)
+    async def ask(request: Request) -> None:
+        await post.senders.of(request).send(answer, "ada")
+
+    await post.begin(cluster)
+    post.hanging.add("eve")
+    await post.send(*[("eve", 0)] * 1_000)
+    await post.node.call(ask, "carl")
+    assert await post.wall("bob") == [1]
+    await post.run(lambda own: own.remind("ring", after=0))
+    with pytest.raises(CallError, match="at most 1000"):
+        await post.send(("bob", 2))
+    await trio.sleep(1)
+    assert len(post.reminded) == 1
+
+
 async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(cluster, monkeypatch):
     rounds, write_round = [], Outbox._write_round
     monkeypatch.setattr(Outbox, "_write_round", lambda self: rounds.append(0) or write_round(self))
@@ -357,6 +381,158 @@ async def test_a_call_that_a_receiver_in_memory_has_forgotten_leaves_its_line(cl
     await trio.sleep(600)
     assert [value for value in await receiver.node.call(add, "bob", 0) if value] in ([2], [1, 2])
     assert "--drop swimring.send --id" in logged(caplog, "once.uncertain")[0]
+
+
+class Busy:
+    """A receiver in memory whose other answers are so large that it forgets each within a few calls."""
+
+    def __init__(self):
+        self.app = app = Service("busy")
+        entries = app.own_keys(list[int], replicas=1)
+        self.hanging, self.failing = set(), set()
+
+        @app.on("add", once=True)
+        async def add(request: Request, value: int) -> None:
+            if value in self.hanging:
+                await trio.sleep_forever()
+            if value in self.failing:
+                raise ValueError
+            entries.of(request).state.append(value)
+
+        @app.on("report", once=True)
+        async def report(request: Request) -> tuple[list[int], bytes]:
+            return entries.of(request).state, bytes(40_000)
+
+        self.add, self._report = add, report
+
+    async def interrupt(self, cluster, at):
+        """Send 40 calls, and crash the sender in its first batch, while the call with the value ``at`` runs."""
+        self.post = post = await Post().begin(cluster, 2)
+        await start(cluster, 3, self.app)
+        self.hanging.add(at)
+
+        async def action(own):
+            for value in range(40):
+                await own.send(self.add, "bob", value)
+
+        await post.run(action)
+        await trio.sleep(1)
+        cluster.owner_of("ada", service=post.app).crash()
+        self.hanging.clear()
+
+    async def flood(self):
+        for _ in range(2):
+            reports = await self.post.node.at_once(3).for_each(
+                range(3), lambda _: self.post.node.call(self._report, "bob")
+            )
+        return reports[0][0]
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_a_busy_receiver_in_memory_tells_a_repeated_call_from_one_that_was_not_made(cluster, caplog, moves):
+    busy = Busy()
+    await busy.interrupt(cluster, at=2)
+    assert await busy.flood() == [0, 1]
+    if moves:
+        await cluster.owner_of("bob", service=busy.app).drain()
+    await cluster.settled(sent_calls=True)
+    assert (await busy.flood(), logged(caplog, "once.uncertain")) == (list(range(40)), [])
+
+
+async def test_a_call_is_not_guessed_when_its_receiver_has_forgotten_it(cluster, caplog):
+    busy = Busy()
+    await busy.interrupt(cluster, at=2)
+    for sender in cluster.running:
+        sender.node._wiring.drainer.ownership.set_reminders_paused(is_paused=True)
+    await trio.sleep(70)
+    await busy.flood()
+    for sender in cluster.running:
+        sender.node._wiring.drainer.ownership.set_reminders_paused(is_paused=False)
+    await trio.sleep(30)
+    arrived = await busy.flood()
+    assert arrived == sorted(set(arrived))
+    assert arrived[-1] == 39
+    assert "cannot tell whether it has run" in logged(caplog, "once.uncertain")[0]
+
+
+async def test_a_failure_of_the_handler_ends_the_doubt_that_a_crash_has_left(cluster):
+    busy = Busy()
+    await busy.interrupt(cluster, at=4)  # the last one of its batch
+    busy.failing.add(4)
+    await trio.sleep(70)
+    await busy.flood()
+    busy.failing.clear()
+    await cluster.settled(sent_calls=True)
+    assert await busy.flood() == list(range(40))
+
+
+async def test_the_ends_of_many_lines_share_their_commits(cluster, monkeypatch):
+    post, looked_at, write_round = Post(), [], Outbox._write_round
+
+    def count_round(outbox):
+        looked_at[-1] += len(outbox._key.log.reminders)
+        return write_round(outbox)
+
+    @post.walls.on("take", idempotent=True)
+    async def take(request: Request, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    async def action(own):
+        for number in range(count):
+            await own.send(take, number, number / 100)
+
+    monkeypatch.setattr(Outbox, "_write_round", count_round)
+    await post.begin(cluster)
+    for count in 50, 500:  # noqa: B007 - `action` reads it
+        looked_at.append(0)
+        await post.run(action)
+        await cluster.settled(sent_calls=True)
+    assert looked_at[1] < 12 * looked_at[0]
+
+
+async def test_a_line_does_not_wait_for_the_ends_of_others(cluster):
+    post = await Post().begin(cluster)
+    post.hanging |= {f"eve {number}" for number in range(100)}
+    await post.send(*[(key, 0) for key in sorted(post.hanging)], *[("bob", value) for value in range(100)])
+    assert await post.wall("bob", after=2) == list(range(100))
+
+
+async def test_a_write_that_fits_no_message_fails_and_leaves_the_key_usable(cluster):
+    post = Post(replicas=1)
+
+    @post.walls.on("take", idempotent=True)
+    async def take(request: Request, load: bytes) -> None:
+        pass
+
+    await post.begin(cluster, 2, limits=Limits(message=64 * 1024))
+    with trio.fail_after(30), pytest.raises(CallError, match="fits into no message"):
+        await post.run(lambda own: own.send(take, "bob", bytes(100_000)))
+    await post.send(("bob", 1))
+    assert await post.wall("bob") == [1]
+
+
+@PLACES
+@pytest.mark.parametrize("event", ["crash", "join"])
+async def test_a_test_can_wait_for_the_calls_of_a_key_that_moves(cluster, place, event):
+    post = await Post(**place).begin(cluster, 2)
+    post.failing.add("bob")
+    await post.send(("bob", 1))
+    await trio.sleep(20)
+    post.failing.clear()
+    if event == "crash":
+        cluster.owner_of("ada", service=post.app).crash()
+    else:
+        await cluster.start(1, post.app, weight=100)
+    await cluster.settled(sent_calls=True)
+    assert await post.wall("bob", after=0) == [1]
+
+
+async def test_a_test_that_waits_in_vain_names_the_call(cluster):
+    post = await Post().begin(cluster)
+    post.failing.add("bob")
+    await post.send(("bob", 1))
+    with pytest.raises(AssertionError, match="1 of walls:add, the oldest from key 'ada'"):
+        await cluster.settled(sent_calls=True)
 
 
 # ------------------------------------------------------------------------------------------- the messages of reminders
