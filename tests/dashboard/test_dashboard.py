@@ -169,6 +169,7 @@ async def check_eviction_of_the_dead_node(browser: Browser) -> None:
     await browser.run(f"{button}.focus()")
     await browser.press(ENTER)
     assert "is dead already" in await browser.run(ORDER_TEXT)
+    await browser.run("document.getElementById('token').focus()")
     await browser.press(*TOKEN, ENTER)
     await browser.until(f"return {button}.hidden")
     await browser.until("return !document.getElementById('order').open")
@@ -179,7 +180,7 @@ async def test_an_order_says_that_calls_will_fail_only_if_its_node_is_the_last(t
     async with opened(tmp_path, "ab") as (_, _, browser):
         await click(browser, "[aria-label='cordon node-b']")
         assert "will fail" not in await browser.run(ORDER_TEXT)
-        await browser.press("x")
+        await browser.run("document.getElementById('token').value = 'x'")
         await browser.run("document.getElementById('order-do').focus()")
         await browser.press(ENTER)
         await browser.until("return document.getElementById('order-error').textContent === 'wrong token'")

@@ -91,7 +91,7 @@ def _changes(before: Member | None, member: Member) -> Iterator[MemberChange]:
     if not old or not member.status.active:
         return
     if new["takes"] != old["takes"]:
-        kind, text = describe_key_change(new["takes"])
+        kind, text = describe_key_change(old["takes"], new["takes"])
         yield MemberChange(kind=kind, subject=name, text=f"{name} {text}")
     for kind, text in describe_withdrawals(old, new):
         yield MemberChange(kind=kind, subject=name, text=f"{name} {text}")

@@ -58,7 +58,7 @@ def test_cordon_drain_and_uncordon_are_changes() -> None:
     in_part = replace(serving, metadata=serving.metadata.with_serving_state(ServingState(share=4)))
     views = [[serving], [cordoned], [serving], [in_part], [serving], [draining]]
     told = [one.kind for before, after in itertools.pairwise(views) for one in diff_members(before, after)]
-    assert told == ["cordon", "uncordon", "share", "uncordon", "drain"]
+    assert told == ["cordon", "uncordon", "share", "share", "drain"]
 
 
 def test_a_withdrawn_service_is_one_change_and_its_return_another() -> None:

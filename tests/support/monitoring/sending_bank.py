@@ -1,5 +1,7 @@
 """Wallets that pay by sent calls, which their receivers do not take."""
 
+from collections.abc import AsyncIterator
+
 import trio
 
 from swimring import Request, Service
@@ -31,7 +33,16 @@ class Bank:
                 raise self.trouble("MARK account")
             wallets.of(request).state += coins
 
-        self.pay = pay
+        @app.on("statement")
+        async def statement(request: Request) -> AsyncIterator[int]:
+            yield wallets.of(request).state
+
+        @app.on("queue")
+        async def queue(request: Request) -> None:
+            await trio.sleep_forever()
+
+        self.pay, self.queue = pay, queue
 
 
-app = Bank(durable=True).app
+bank = Bank(durable=True)
+app = bank.app

@@ -84,6 +84,15 @@ class Browser:
         pressed = [{"type": each, "value": key} for key in keys for each in ("keyDown", "keyUp")]
         await self._do("actions", {"actions": [{"type": "key", "id": "keys", "actions": pressed}]})
 
+    async def hold_enter(self, repeats: int) -> None:
+        """Press Enter, let it repeat as a key does that is held down, and release it."""
+        enter = {"key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13}
+        for count in range(1 + repeats):
+            await self._chrome(
+                "Input.dispatchKeyEvent", {**enter, "type": "keyDown", "text": "\r", "autoRepeat": count > 0}
+            )
+        await self._chrome("Input.dispatchKeyEvent", {**enter, "type": "keyUp"})
+
     async def click(self, x: int, y: int) -> None:
         """Click with the mouse at a point of the window."""
         buttons = [{"type": each, "button": 0} for each in ("pointerDown", "pointerUp")]

@@ -68,7 +68,7 @@ TITLES: Final = {
 
 _ADVICE: Final = {
     "dead": (
-        "a process has crashed or is cut off; the other members have taken over its keys",
+        "a process has crashed or is cut off; its keys move to the other nodes of their service, if there are any",
         "read the end of its log, and start it again; if it will not return, use `swimring evict`",
     ),
     "silent": (
@@ -76,7 +76,7 @@ _ADVICE: Final = {
         "look for `loop.blocked` in its log, and run `swimring doctor`",
     ),
     "health": (
-        "the member has withdrawn the service, and the others carry its keys",
+        "the member has withdrawn the service; its keys move to the other nodes of that service, if there are any",
         "read `service.withdrawn` in its log, and repair what the check tests",
     ),
     "blocked": (

@@ -10,7 +10,7 @@ export function showFindings({ findings, nodes, unasked, unoffered, without_sent
   const summary = find("all-well"), closed = nodes.filter((node) => !("ownership" in node)).length;
   const limits = [
     unasked && `${unasked} more were not asked.`,
-    closed && `The access file hides the database, keys, old calls and web requests of ${closed}.`,
+    closed && `The access file hides the database, keys, sent calls, old calls and web requests of ${closed}.`,
     older && `The sent calls of ${older} are unknown, because they run an earlier release.`,
     unoffered.length && `No node offers ${unoffered.join(", ")} any more.`,
   ];

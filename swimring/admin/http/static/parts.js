@@ -2,6 +2,8 @@
 
 import { h, seconds, swatch, text } from "./dom.js";
 
+const NAMED = 10; // nodes in the sentence about a gap
+
 export function address(view, parameters = {}) {
   const query = String(new URLSearchParams(parameters));
   return `#/${view}${query && "?"}${query}`;
@@ -48,7 +50,10 @@ export function facts(pairs) {
 // The nodes that have not reported a part, by the reason.
 export function gaps(missing) {
   const reasons = [...new Set(missing.map((gap) => gap.reason))];
-  const nodesWith = (reason) => missing.filter((gap) => gap.reason === reason).map((gap) => gap.node).join(", ");
+  function nodesWith(reason) {
+    const names = missing.filter((gap) => gap.reason === reason).map((gap) => gap.node);
+    return names.slice(0, NAMED).join(", ") + (names.length > NAMED ? ` and ${names.length - NAMED} more` : "");
+  }
   return reasons.map((reason) => h("p", { class: "gap" }, `Not shown for ${nodesWith(reason)}: ${reason}.`));
 }
 

@@ -1,0 +1,170 @@
+"""What the dashboard states and offers is true, in a real Chromium: its findings, lists, commands and dialogs."""
+
+import re
+import shlex
+import signal
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import trio
+
+from swimring.client import connect
+from tests.support.monitoring import sending_bank
+from tests.support.monitoring.dashboard_cluster import TOKEN
+from tests.support.monitoring.on_call import OnCall
+from tests.support.monitoring.sending_bank import bank
+from tests.support.recipes import workflow_service
+from tests.support.recipes.workflow_shop import wait_stuck
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import EXAMPLES, started, swimring, swimring_json
+from tests.support.web.webdriver import ENTER, open_browser
+
+BANK = f"{sending_bank.__file__}:app"
+FLOWS = f"{workflow_service.__file__}:services"
+CLICK = "document.querySelector(arguments[0]).click()"
+RECORD_REQUESTS = """const send = fetch;
+window.requests = [];
+window.fetch = (url, options) => (requests.push(url), send(url, options))"""
+
+
+class Site:
+    """The node amber, a client of it, and an engineer at its dashboard."""
+
+    def __init__(self, folder, stack):
+        self._folder, self._stack = folder, stack
+        self.address = "127.0.0.1:1"
+
+    async def start(self, name, program, *options):
+        command = ["run", program, "--cluster", "bank", "--name", name, "--join", self.address, *options]
+        command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--storage", str(self._folder / "bank.db")]
+        return await self._stack.enter_async_context(started(*command, cwd=self._folder))
+
+    async def open(self, program):
+        token = self._folder / "token"
+        token.touch(mode=0o600)
+        token.write_text(TOKEN)
+        amber = await self.start("amber", program, "--admin-write", "--admin-inspect", "--admin-token-file", str(token))
+        self.browser = await self._stack.enter_async_context(open_browser())
+        self.engineer = OnCall(self.browser, self._folder)
+        self.address = await amber.wait_address()
+        self.mesh = await self._stack.enter_async_context(connect(self.address))
+        await self.browser.show(width=1440)
+        await self.browser.go((await amber.wait_said("can be watched at")).split()[-1])
+
+    async def run_offered(self, words):
+        """Type the command that the view offers with these words."""
+        _, *arguments = shlex.split(await self.engineer.sees("#commands code", words))
+        status, _, complaint = await swimring(*arguments, "--join", self.address)
+        assert status == 0, complaint
+
+
+@asynccontextmanager
+async def open_site(folder, program):
+    with trio.fail_after(2 * HANGS):
+        async with AsyncExitStack() as stack:
+            site = Site(folder, stack)
+            await site.open(program)
+            yield site, site.engineer
+
+
+async def test_a_stuck_sent_call_leads_to_its_sender_its_error_and_the_command_that_ends_it(tmp_path):
+    async with open_site(tmp_path, BANK) as (site, engineer):
+        await site.mesh.call(bank.pay, "ada", "bob", 5)
+        found = await engineer.sees("[data-check=sent] li", "last with Frozen")
+        assert found.startswith("key ada of bank: its call of bank credit to key bob has waited for")
+        assert not await site.browser.run("return document.getElementById('all-well').checkVisibility()")
+        await engineer.checks_looks("overview")
+        await engineer.clicks("[data-check=sent] a", "ada")
+        assert await engineer.sees("#sent [data-label='Last error']") == "Frozen"
+        await engineer.sees("#commands", "swimring state restart bank ada --drop swimring.send --id")
+        assert "MARK" not in await engineer.sees("body")
+
+        await engineer.enters_token()
+        await engineer.sees("#sent", 'bank:credit("bob", coins=5, purpose="MARK rent")')
+        await engineer.sees("#sent", "Frozen: MARK account")
+        await engineer.checks_looks("sender")
+        await site.run_offered("--drop")
+        await engineer.opens("#/overview")
+        await engineer.sees("#all-well", "All is well")
+
+
+async def test_a_list_of_running_calls_says_where_it_is_cut_and_when_it_was_read(tmp_path):
+    async with open_site(tmp_path, BANK) as (site, engineer), trio.open_nursery() as nursery:
+        for number in range(101):
+            nursery.start_soon(site.mesh.call, bank.queue, f"k{number}")
+        await engineer.sees("#tile-rate-more", "101 in flight")
+        await site.browser.run(CLICK, "#run button")
+        assert (await engineer.sees("#running .note", "read at")).startswith("100 calls on 1 of 1 nodes")
+        await engineer.sees("#running .gap", "amber: any running calls beyond the oldest 100")
+        await engineer.opens("#/handler?service=bank&handler=queue")
+        await engineer.sees("#calls .gap", "80 younger calls")
+        await engineer.sees("#detail > .gap", "beyond the oldest 100")
+        nursery.cancel_scope.cancel()
+
+
+async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_from_its_dialog(tmp_path):
+    async with open_site(tmp_path, BANK) as (site, engineer):
+        browser = site.browser
+        await engineer.sees("[aria-label='cordon amber']")
+        await browser.run(RECORD_REQUESTS)
+        await browser.run(CLICK, "[aria-label='cordon amber']")
+        assert await browser.run("return document.activeElement.textContent") == "Cancel"
+        await browser.run("document.getElementById('token').focus()")
+        await browser.press(*TOKEN, ENTER)
+        await engineer.sees("[aria-label='uncordon amber']")
+
+        await browser.run("document.querySelector(\"[aria-label='drain amber']\").focus()")
+        await browser.hold_enter(repeats=5)
+        await engineer.sees("#order-title", "drain amber?")
+        await browser.press(ENTER)
+        await browser.until("return !document.getElementById('order').open")
+        assert await browser.run("return requests") == ["api/orders/cordon"]
+
+        await engineer.sees("#lock")
+        await browser.run(CLICK, "#lock")
+        assert await browser.run("return [...document.querySelectorAll('[type=password]')].map((f) => f.value)") == [""]
+        assert await browser.run("return document.getElementById('lock').hidden")
+
+
+async def test_findings_events_and_the_command_for_a_stuck_run_are_true(tmp_path):
+    async with open_site(tmp_path, FLOWS) as (site, engineer):
+        await workflow_service.pay.start(site.mesh, "order 7")
+        await wait_stuck(workflow_service.fragile, site.mesh, "order 7")
+        await engineer.clicks("#stuck a", "order 7")
+        await engineer.enters_token()
+        await site.run_offered("workflows cancel")
+        assert (await workflow_service.fragile.status(site.mesh, "order 7")).status == "cancelled"
+
+        await engineer.opens("#/overview")
+        birch = await site.start("birch", BANK)
+        await birch.wait_address()
+        await site.mesh.wait_ring("bank", nodes=1)
+        await swimring_json("call", "bank", "statement", "--key", "ada", "--join", site.address)
+        assert "InvalidRequest" not in await engineer.sees("#traffic tr", "statement")
+        assert "uncordon" not in await engineer.sees("#timeline", "birch")
+
+        birch.signal(signal.SIGKILL)
+        assert "taken over" not in await engineer.sees("[data-check=dead]", "birch")
+        await engineer.sees("[data-check=unoffered]", "bank")
+
+
+async def test_another_teams_dashboard_names_the_refusal_of_the_mesh_example_and_the_nodes_it_may_not_ask(tmp_path):
+    example = started("--stay", "--port", str(free_port()), command=(sys.executable, str(EXAMPLES / "mesh")))
+    with trio.fail_after(2 * HANGS):
+        async with example as mesh, open_browser() as browser:
+            try:
+                engineer = OnCall(browser, tmp_path)
+                await mesh.wait_said("The nodes run until")
+                await browser.go(re.search(r"http://\S+", await mesh.wait_said("search can be watched at"))[0])
+                found = await engineer.sees("#findings", "inventory reserve")
+                assert "The access file refuses calls" in found
+                assert "undeclared" not in found
+                assert "OutOfStock" not in found
+                await browser.run(CLICK, "#run button")
+                await engineer.sees("#running .note", "0 calls on 1 of 3 nodes")
+                await engineer.sees("#running .gap", "inventory, orders: the access file")
+            finally:
+                mesh.signal(signal.SIGINT)
+                with trio.CancelScope(shield=True):
+                    await mesh.wait_ended()
