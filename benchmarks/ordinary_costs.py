@@ -342,12 +342,12 @@ async def serve(folder: str) -> None:
 
 # ----------------------------------------------------------------------------------------------------- the comparison
 
-Cell = tuple[str, int]
+Cell = tuple[str, int | str]
 
 
-def start(source: Path, stack: ExitStack) -> subprocess.Popen[str]:
+def start(source: Path, script: str, stack: ExitStack) -> subprocess.Popen[str]:
     """Start a process that imports swimring from ``source``. It ends with ``stack``, which closes its input."""
-    command = sys.executable, "-P", __file__, "--serve", stack.enter_context(tempfile.TemporaryDirectory())
+    command = sys.executable, "-P", script, "--serve", stack.enter_context(tempfile.TemporaryDirectory())
     environment = os.environ | {"PYTHONPATH": str(source)}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     return stack.enter_context(subprocess.Popen(command, env=environment, **pipes))
@@ -358,15 +358,15 @@ def ask(process: subprocess.Popen[str], cell: Cell) -> float:
     print(size, name, file=process.stdin, flush=True)
     line = process.stdout.readline()
     if not line:
-        sys.exit(f"{name!r} has failed with {size} items")
+        sys.exit(f"{name!r} has failed: {size}")
     return float(line)
 
 
-def measure(cells: list[Cell], before: Path, today: Path) -> dict[Cell, tuple[float, float]]:
-    """Return the seconds of each cell with both sources."""
+def measure(cells: list[Cell], before: Path, today: Path, script: str = __file__) -> dict[Cell, tuple[float, float]]:
+    """Return the seconds of each cell with both sources, which ``script`` serves."""
     found = {}
     with ExitStack() as stack:
-        old, new = start(before, stack), start(today, stack)
+        old, new = start(before, script, stack), start(today, script, stack)
         for cell in cells:
             rounds = []
             while len(rounds) < ROUNDS and sum(map(sum, rounds)) < LONGEST_CELL:

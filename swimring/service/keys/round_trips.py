@@ -52,6 +52,7 @@ class RoundTrips:
     def __init__(self, postpone: Callable[[object, Callable[[], None]], None] | None = None) -> None:
         """``postpone`` gets each comparison that runs code of the program, with the annotation of its state."""
         self._postpone = postpone
+        self.is_simulated: Final = postpone is not None
         self._mark = object()  # not ``self``, or a type would keep its last simulation in memory
 
     def sample(self, saved: SavedType, state: object, raw: bytes, load: Callable[[bytes], object]) -> None:
