@@ -205,7 +205,7 @@ async def test_a_heavy_body_gets_the_answer_of_a_light_one(weigh, middleware):
         weigh(seconds)
         async with served(make_service(middleware=middleware)) as web:
             for path, content in REQUESTS:
-                headers = {"idempotency_key": "same"} if path.startswith("add") else {}
+                headers = {"idempotency_key": str(len(content["value"]))} if path.startswith("add") else {}
                 answer = await web.post(f"/shop/{path}", content, **headers)
                 answers.append((path, answer.status, answer.json))
             assert (await web.post("/shop/rarely", {"value": 1})).status == 429

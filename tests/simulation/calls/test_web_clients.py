@@ -9,6 +9,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
+from swimring.asgi.generated_routes.result_route import ResultRoute
 from swimring.asgi.program_state import publish
 from swimring.recipes.topics.subscription import Subscription
 from swimring.service import TypedCaller
@@ -98,6 +99,7 @@ def test_planted_bug_a_repetition_has_a_new_id(monkeypatch):
     monkeypatch.setattr(
         TypedCaller, "repeated_as", lambda self, name, **how: repeated_as(self, str(next(numbers)), **how)
     )
+    monkeypatch.setattr(ResultRoute, "_places_of", lambda *_: [])  # or the key would refuse the new id
     assert any(run_simulation(repeat_writes, seed=seed) for seed in range(5))
 
 
@@ -187,7 +189,7 @@ def test_a_page_that_watches_a_key_goes_on_and_never_back(seed):
 
             nursery.start_soon(watch)
             for value in itertools.takewhile(lambda _: not over.is_set(), itertools.count(1)):
-                await balancer.post_until_answered("/api/prices/put?key=k", {"value": value}, "n")
+                await balancer.post_until_answered("/api/prices/put?key=k", {"value": value}, f"put {value}")
                 await trio.sleep(0.2)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
