@@ -202,6 +202,10 @@ class Series:
         finds_key_closed = self._rng.random() < 0.1
         steps = [self._draw_step() for _ in range(self._rng.choice([0, 1, 1, 1, 2, 3]))]
         handler = self._rng.choice(self._handlers)
+        # Release 0.17 refuses a checkpoint after a deletion, and one that a transaction's error undoes.
+        is_transaction = "once" in list(KINDS.values())[self._handlers.index(handler)]
+        if any(step == "delete" or (step == "raise" and is_transaction) for step, _, _ in steps):
+            steps = [step for step in steps if step[0] != "checkpoint"]
         return finds_key_closed, handler, steps
 
     def _draw_step(self):

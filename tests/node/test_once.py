@@ -45,10 +45,10 @@ class Bank:
             own = accounts.of(request)
             own.state.money += amount
             own.state.log.append(f"paid {amount}")
-            await own.checkpoint()
-            await trio.sleep(wait)
             if own.state.money < 0:
                 raise TooLittle("no money")
+            await own.checkpoint()
+            await trio.sleep(wait)
             return own.state.money
 
         @self.service.on("replace", once=True)

@@ -170,6 +170,7 @@ def test_a_deletion_removes_reminders_and_later_ones_stay(seed: int, *, once: bo
     async def change(own: KeyState[int], _: Node) -> None:
         await own.remind("ring", after=10)
         await own.delete()
+        own.state = 0
         await own.remind("stop", after=20)
 
     async def end(own: KeyState[int], _: Reminder) -> None:

@@ -187,6 +187,7 @@ async def test_the_checkpoint_of_a_deleter_gives_its_object_back_to_all_calls(au
     async def undelete(own):
         async with own.turn():
             await own.delete()
+            own.state = own.state
             await own.checkpoint()
 
     async with open_key(monkeypatch, one_at_a_time=False) as key:

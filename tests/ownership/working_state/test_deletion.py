@@ -8,6 +8,7 @@ import pytest
 import trio
 import trio.testing
 
+from swimring.errors import LocalProtocolError
 from swimring.service import KeyState, OwnedKeys, Service
 from swimring.state import to_state_key
 from tests.support.state.ownership_nodes import open_nodes
@@ -99,9 +100,11 @@ async def test_only_a_later_call_gives_a_deleted_key_a_state_without_a_checkpoin
 
     async with open_nodes("a") as (a,):
         keys = Keys(a, Service("kv").own_keys(int, idle=5, replicas=0))
-        for handle in (write, delete_and_change):
-            await keys.call(handle)
-            await trio.sleep(6)
+        await keys.call(write)
+        await trio.sleep(6)
+        with pytest.raises(LocalProtocolError, match="remove the assignment"):
+            await keys.call(delete_and_change)
+        await trio.sleep(6)
         copy = a.ownership.store.get(KEY)
         assert copy is not None
         assert copy.is_deleted

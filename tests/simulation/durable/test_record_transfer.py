@@ -74,6 +74,7 @@ async def rewrite(own, mine):
 
 async def begin_anew(own, mine):
     await own.delete()
+    own.state = own.state
     await rewrite(own, mine)
     await own.checkpoint()
 

@@ -39,7 +39,7 @@ SCRIPTS = (
     "begin wait end save",
     "wait end",
     "delete wait",
-    "delete wait end save",
+    "delete wait assign end save",
     "begin wait save raise",
     "wait inflate save",
 )
@@ -99,6 +99,8 @@ class Program:
                     own.state.begun += 1
                 case "end":
                     own.state.ended += 1
+                case "assign":
+                    own.state = Ledger()
                 case "inflate":
                     own.state.padding = bytes(600_000)
                 case "wait":

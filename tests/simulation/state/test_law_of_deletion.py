@@ -9,13 +9,14 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 
 import pytest
 import trio
 
 from swimring import KeyState, Reminder, Reply, Request, Service
-from swimring.errors import ConfigError, LocalProtocolError
+from swimring.errors import CallError, ConfigError, LocalProtocolError
 from swimring.ownership.working_state.start_over import StartOver
 from tests.support.suite.tiers import marked
 
@@ -53,9 +54,22 @@ class Model:
         self.is_stored = True
         self.cents += cents
 
-    def run(self, steps):
+    def run(self, steps, *, is_transaction):
+        """Take the steps of a handler, and return whether it is refused."""
+        before = deepcopy(vars(self))
+        is_refused = self._take(steps)
+        if is_refused and is_transaction:
+            vars(self).update(before)
+        if not self.is_stored:
+            self.cents = 0
+            self.records = []
+        return is_refused
+
+    def _take(self, steps):
         since_deletion = set()
         for step in steps:
+            if step in {"checkpoint", "remind"} and not self.is_stored and "assign" not in since_deletion:
+                return True
             since_deletion.add(step)
             match step:
                 case "change":
@@ -78,9 +92,7 @@ class Model:
                     since_deletion = set()
             if "forget_reminder" in since_deletion and since_deletion & {"change", "assign", "append"}:
                 self.is_stored = True
-        if not self.is_stored:
-            self.cents = 0
-            self.records = []
+        return not self.is_stored and "assign" in since_deletion
 
 
 class Bank:
@@ -137,7 +149,11 @@ class Bank:
         async def ring(request: Request, reminder: Reminder) -> None:
             self.rung[request.key].add(reminder.id)
 
-        self.fill, self.deposit, self.show = fill, deposit, show
+        @self.app.on("give_up", once=True)
+        async def give_up(request: Request) -> None:
+            await request.own.forget_reminder("act")
+
+        self.fill, self.deposit, self.show, self.give_up = fill, deposit, show, give_up
 
     def declare_act(self):
         async def returns(request: Request, steps: list[str]) -> int:
@@ -209,6 +225,16 @@ class Bank:
         model.deposit(100)
         model.records += ["old"] * self.durable
         model.reminders.add("old")
+        is_refused = model.run(steps, is_transaction="once" in self.kind or self.is_once)
+        fails = is_refused and "reminder" not in self.kind
+        with pytest.raises(CallError, match="LocalProtocolError") if fails else nullcontext():
+            await self.call(node, key, steps)
+        await trio.sleep(CLOSES_WITHIN)
+        if is_refused and self.kind == "reminder with once":  # it would be tried for ever
+            await node.call(self.give_up, key)
+        return is_refused
+
+    async def call(self, node, key, steps):
         if self.kind in {"stream", "follower"}:
             async with node.open(self.act, key, steps) as items:
                 assert [item async for item in items] == [0]
@@ -217,8 +243,6 @@ class Bank:
                 await (await call.result()).streams["done"].receive()
         elif "reminder" not in self.kind:
             await (node.repeated_as(key) if self.is_once else node).call(self.act, key, steps)
-        model.run(steps)
-        await trio.sleep(CLOSES_WITHIN)
 
     async def repeat(self, node, key, steps, model):
         """Repeat the call in a key that cannot be loaded, and then beside another call. Both find the key closed."""
@@ -244,6 +268,7 @@ def all_cells(*, durable):
         programs.append(["delete", first, second])
         if "forget_reminder" in {first, second}:
             programs.append(["delete", first, "wait_moving", second])
+    programs += [["delete", "assign", "wait_moving", write] for write in ("checkpoint", "remind")]
     programs += [["change", "delete", "forget_reminder"], ["delete", "forget_reminder", "delete", "change"]]
     return [
         (steps, is_repeated) for steps in programs for is_repeated in (False, True) if durable or "append" not in steps
@@ -257,7 +282,8 @@ async def broken_cells(cluster, bank, cells):
     broken = {}
 
     async def run_cell(key, steps, is_repeated):
-        await bank.run(first.node, key, steps, models[key])
+        if await bank.run(first.node, key, steps, models[key]):
+            return  # a refused call has no answer to repeat
         if is_repeated and not bank.is_once:
             await bank.run(first.node, key, steps, models[key])
         elif is_repeated and not await bank.repeat(first.node, key, steps, models[key]):
@@ -297,6 +323,7 @@ async def test_a_key_ends_as_the_model_says(cluster, swimring_seed, kind, durabl
         auto_create = rng.choice([True, False])
         cells = rng.sample(cells, SAMPLE)
         cells += [(["delete", "forget_reminder"], True), (["delete", "forget_reminder", "change"], False)]
+        cells += [(["delete", *then], False) for then in (["assign"], ["remind"], ["checkpoint"], ["assign", "remind"])]
     assert await broken_cells(cluster, Bank(kind, durable=durable, auto_create=auto_create), cells) == {}
 
 

@@ -42,7 +42,6 @@ class Bank:
             own.state.tier = Tier.GOLD
             if self.bookings is not None:
                 self.bookings.of(request).append("interest")
-            await own.checkpoint()
             await own.remind("letter", id=reminder.attempt, after=10)
             await then(request, reminder)
             return object()  # a result is ignored, also one that could not be stored

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from swimring import CallError, OwnershipLost, Reminder, Reply, Request, Service
+from swimring import CallError, HandlerFailed, OwnershipLost, Reminder, Reply, Request, Service
 from swimring.ownership.activation import key_call
 from swimring.ownership.activation.idle_keys import EMPTY_FOR
 
@@ -303,7 +303,8 @@ async def test_a_transaction_defers_the_writes_of_the_own_of_its_room(cluster, w
 
     await program.start(cluster)
     await program.call(pin)
-    with trio.fail_after(5), pytest.raises(ValueError, match="declined"):
+    failure = (HandlerFailed, "saves nothing") if write == "checkpoint" else (ValueError, "declined")
+    with trio.fail_after(5), pytest.raises(failure[0], match=failure[1]):
         await program.call(fail, "once")
     await trio.sleep(1)
     assert await program.stored() == Board(["old"])

@@ -24,8 +24,8 @@ class Allowance(Enum):
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
         "state.md",
-        "After deleting its key, a handler can still use `own.state` until its turn ends. "
-        "What it does next decides whether the key comes back",
+        "After deleting its key, a handler can still read `own.state` until its turn ends. "
+        "To create the key again, assign a new state",
     )
     OLDER_THAN_A_DELETION = "state.md", "After a key is deleted, code that began earlier gets `OwnershipLost`"
     EARLY_RECORDS = (

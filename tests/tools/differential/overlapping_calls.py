@@ -34,7 +34,15 @@ def draw_call(rng: random.Random, *, has_turns: bool) -> str:
         words.append("follow")
     words += rng.choices(WORDS, k=rng.randint(1, 6))
     [ending] = rng.choices([[], ["decline"], ["spoil"]], [12, 3, 1])
-    return " ".join(words + ending)
+    return " ".join(without_refused(words + ending, is_once=is_once))
+
+
+def without_refused(words: list[str], *, is_once: bool) -> list[str]:
+    """Drop the writes after a deletion, and the checkpoints of a failing transaction, which 0.17 refuses."""
+    if is_once and "decline" in words:
+        words = [word for word in words if word != "checkpoint"]
+    end = words.index("delete") if "delete" in words else len(words)
+    return words[:end] + [word for word in words[end:] if not word.startswith(("checkpoint", "remind", "assign"))]
 
 
 async def durable_races(seed: int) -> list[str]:
@@ -116,7 +124,9 @@ async def races_for_commits(seed: int) -> list[str]:
             for number in range(1, 7):
                 words = rng.choices(["add", "add", "read", "checkpoint", "checkpoint", "delete", "decline"], k=2)
                 patience = rng.choice([60, 60, JOURNEY * 0.53, JOURNEY * 2.71])
-                nursery.start_soon(call, key, number, rng.choice(["turn", "turn", "once", "pure"]), words, patience)
+                access = rng.choice(["turn", "turn", "once", "pure"])
+                words = without_refused(words, is_once=access != "turn")
+                nursery.start_soon(call, key, number, access, words, patience)
                 await trio.sleep(JOURNEY * 0.37)
             await trio.sleep(1)
             await call(key, 7, "once", ["read"], 60)
