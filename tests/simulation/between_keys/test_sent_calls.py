@@ -224,6 +224,29 @@ async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_rem
     assert len(post.reminded) == 1
 
 
+@PLACES
+async def test_only_the_first_call_of_a_line_is_counted_by_the_commit_that_stores_it(cluster, place):
+    post, writes = await Post(**place).begin(cluster), []
+
+    async def note_writes(own):
+        writes.append(own.checkpoints)
+
+    await post.send(("bob", 1))
+    for _ in range(2):
+        await trio.sleep(1)
+        await post.run(note_writes, "plain")
+        await post.send(("bob", 1))
+    assert writes[1] - writes[0] == 2, "one write stores the call, and one removes it"
+    post.hanging.add("eve")
+    await post.send(("eve", 1), ("eve", 2))
+    await trio.sleep(1)
+    owner = post.node.peer(cluster.owner_of("ada", service=post.app).name)
+    [group] = (
+        await owner.call(builtin_api.count_due, None, "senders", after=b"" if "durable" in place else None)
+    ).groups
+    assert (group.due, group.begun) == (2, 1)
+
+
 async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(cluster, monkeypatch):
     rounds, write_round = [], Outbox._write_round
     monkeypatch.setattr(Outbox, "_write_round", lambda self: rounds.append(0) or write_round(self))
