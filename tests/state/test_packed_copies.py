@@ -13,7 +13,7 @@ from swimring.state import (
     KeyLimits,
     PutResult,
     ReplicaStore,
-    RestNote,
+    RestToken,
     StateCopy,
     check_wholes,
     copy_table,
@@ -49,7 +49,7 @@ def numbered(numbers, **fields):
 
 def test_the_bytes_on_the_wire_never_change():
     store = ReplicaStore(position_of=lambda _state_key: 0x0102)
-    store.rest(replace(COPY, used_at=5.0), RestNote(1, 2, 3, None))
+    store.rest(replace(COPY, used_at=5.0), RestToken(1, 2, 3, None))
     copies = store.pack_ranges("kv", WHOLE_RING)
     offer = (
         "0000000000000102 02 00 23 30 0031 0033 00000003 00000001 0000000000000708 6ec3b6 00000001 0000000000000706 6d"

@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from swimring.errors import StateMemoryFull
-from swimring.ownership.leases.lease import Lease
 from swimring.ownership.peers.batcher import portions
 from swimring.state import replicas_in
 from swimring.state.copy_memory import SPARE_SHARE
 from swimring.wakeup import Wakeup
 
 from .backend import check_capacity
+from .replicated_lease import ReplicatedLease
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -91,7 +91,8 @@ class MissingReplicas:
         follow each such block, measure all keys, and add copies that the next block has to remove.
         """
         lease = self._leases.get(copy.state_key)
-        return lease is not None and lease.fence == copy.fence and not lease.is_reclaim
+        is_reclaim = isinstance(lease, ReplicatedLease) and lease.is_reclaim
+        return lease is not None and lease.fence == copy.fence and not is_reclaim
 
     def _on_parcel(self, copies: PackedCopies) -> None:
         replicas = replicas_in(copies.entries[0])  # all copies of a parcel have the same number
@@ -183,7 +184,7 @@ class MissingReplicas:
     async def _reopen(self, state_key: StateKey, owned: OwnedKeys[Any]) -> None:
         if self._leases.may_open(state_key):
             options = replace(owned.options, sync=False)  # the transfer keeps to ``hand_over_bandwidth``
-            await self._backend.reclaimer.open_and_close(Lease(state_key, options, self._backend))
+            await self._backend.reclaimer.open_and_close(ReplicatedLease(state_key, options, self._backend))
 
 
 def _promised(owned: OwnedKeys[Any]) -> int:

@@ -155,7 +155,7 @@ async def test_writes_fill_only_half_of_a_window_until_the_followers_of_a_lost_o
     autojump_clock, last_owner, was_released, waits
 ):
     restored = SimpleNamespace(last_write=(Fence(1, last_owner), 100), sequence=100)
-    lease = SimpleNamespace(restored=restored, was_released=was_released)
+    lease = SimpleNamespace(restored=restored, released_by=last_owner if was_released else None)
     kept = SimpleNamespace(lease=lease, get_state=list, count_checkpoints=lambda: 100 + written)
     window = WriteWindow(kept, lambda _state, count: count >= 10, me="me")
     written = 4

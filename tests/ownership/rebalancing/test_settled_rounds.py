@@ -8,7 +8,6 @@ import trio
 
 from swimring.codec import decode
 from swimring.identity import Fence
-from swimring.ownership.leases.lease import Lease
 from swimring.ownership.peers.client import ask_each
 from swimring.ownership.replication import peer_handlers
 from swimring.service import StateOptions
@@ -90,7 +89,7 @@ async def test_a_round_waits_for_a_lease_and_for_the_copy_that_it_leaves(autojum
     async with open_group() as group:
         ownership = group.other.ownership
         key = group.new_key(group.other)
-        lease = Lease(key, StateOptions(replicas=0, budget=5), ownership._replicated)
+        lease = ownership._replicated.lease_class(key, StateOptions(replicas=0, budget=5), ownership._replicated)
         await ownership._leases.acquire(lease)
         lease.holder = Busy()
         group.believe(**{group.other.name: 0})
