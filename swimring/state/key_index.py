@@ -9,8 +9,8 @@ The copy of a key can move between nodes while a page is read, and the key would
     B sends the copy to A, and drops its own
     the listing asks B        B does not have the key any more
 
-So the index also remembers the copies that were dropped, and counts them. The listing notes that count, the *mark*, at
-the start of a page. A node then also reports all that it has dropped since that mark.
+So the index also remembers the copies that were dropped, and counts them. The listing notes that count, the *cursor*,
+at the start of a page. A node then also reports all that it has dropped since that cursor.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from .copies import StateCopy
 
 MAX_DROPPED: Final = 65_536
-"""Dropped copies that an index remembers. A page with an older mark begins again."""
+"""Dropped copies that an index remembers. A page with an older cursor begins again."""
 _KEYS_IN_RANGE: Final = 64
 """About so many keys share one set, which is sorted each time that it is read."""
 _MAX_RANGES: Final = 65_536
@@ -86,14 +86,14 @@ def read_entry(record: object) -> tuple[bytes, KeyEntry]:
 class KeyIndex:
     """The held keys of one service in ranges of the circle. A range is sorted when it is read."""
 
-    def __init__(self, service: str, *, position: Callable[[bytes], int], expected: int, mark: int) -> None:
+    def __init__(self, service: str, *, position: Callable[[bytes], int], expected: int, cursor: int) -> None:
         """Start empty.
 
         Args:
             service: the name of the service.
             position: returns the position of a key on the circle.
             expected: about how many keys there will be.
-            mark: a number above all marks of earlier indexes of this node.
+            cursor: a number above all cursors of earlier indexes of this node.
         """
         self.service: Final = service
         self._position = position
@@ -101,8 +101,8 @@ class KeyIndex:
         self._bits = (min(max(1, expected // _KEYS_IN_RANGE), _MAX_RANGES) - 1).bit_length()
         self._ranges: list[set[bytes]] = [set() for _ in range(1 << self._bits)]
         self._dropped: deque[tuple[bytes, KeyEntry]] = deque(maxlen=MAX_DROPPED)
-        self._first_mark = mark
-        self.mark = mark
+        self._first_cursor = cursor
+        self.cursor = cursor
         """The present moment for `dropped_since`: grows with each dropped copy."""
 
     def follow(self, before: StateCopy | None, after: StateCopy | None) -> None:
@@ -113,7 +113,7 @@ class KeyIndex:
             position = self._position(key)
             self._ranges[self._range_of(position)].discard(key)
             self._dropped.append((to_place(position, key), KeyEntry.of(before, is_held=False)))
-            self.mark += 1
+            self.cursor += 1
         elif before is None and after is not None and after.state_key[0] == self.service:
             self.add(after.state_key[1])
 
@@ -131,9 +131,9 @@ class KeyIndex:
             places = sorted([to_place(self._position(key), key) for key in keys])
             yield [place for place in places if place > after]
 
-    def dropped_since(self, mark: int) -> dict[bytes, KeyEntry] | None:
-        """Return by place the last copies that were dropped since `mark` had this value; None if that is not known."""
-        count = self.mark - mark
-        if mark < self._first_mark or not 0 <= count <= len(self._dropped):
+    def dropped_since(self, cursor: int) -> dict[bytes, KeyEntry] | None:
+        """Return by place the last copies that were dropped since `cursor` had this value; None if unknown."""
+        count = self.cursor - cursor
+        if cursor < self._first_cursor or not 0 <= count <= len(self._dropped):
             return None
         return dict(islice(self._dropped, len(self._dropped) - count, None))

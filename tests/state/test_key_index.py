@@ -22,7 +22,7 @@ def position(key: bytes) -> int:
 
 
 def indexed(store: ReplicaStore, expected: int = 1000) -> KeyIndex:
-    index = KeyIndex("kv", position=position, expected=expected, mark=7)
+    index = KeyIndex("kv", position=position, expected=expected, cursor=7)
     store.observe(index.follow)
     return index
 
@@ -48,7 +48,7 @@ def test_dropped_copies_are_named_since_a_mark() -> None:
     store.put(copy(b"a", service="other"))
     store.drop(("other", b"a"))
     store.drop(("kv", b"a"))
-    mark = index.mark
+    mark = index.cursor
     store.drop(("kv", b"b"))
     store.drop(("kv", b"c"))
     dropped = index.dropped_since(mark)

@@ -9,12 +9,12 @@ Such a row is *reserved*:
     in the column      the row is due at 12:07:30, because its last save was at 12:07:00
 
 A scan finds the row only when the saves have stopped. A call may take it earlier, and then its reminders wait until
-the reservation ends. No column marks a reservation: it shows in the difference between these two times.
+the reservation ends. No column stores a reservation: it shows in the difference between these two times.
 
 A reminder's count ``lost`` is raised before each attempt, and taken back after it, so it counts the attempts in which
 the node has died. After three of them the reminder is parked.
 
-This file only judges rows. The life of a reservation:
+This file only judges rows. The stages of a reservation:
 
     made        `StorageClient._to_save` reserves the row in each save while a reminder that is not parked has ``lost``
                 above 0. A handler that sets its reminder anew resets that count, and may go on. So a save also

@@ -1,6 +1,6 @@
-"""Expiry: the end of keys that were not used for their ``forget_after``, and of the marks that deletions leave.
+"""Expiry: the end of keys that were not used for their ``forget_after``, and of the tombstones of deletions.
 
-`KeyExpiry` drops unused copies in memory, and `TombstoneCollector` the marks of deleted ones. `clean_up.py` deletes the
+`KeyExpiry` drops unused copies in memory, and `TombstoneCollector` the tombstones. `clean_up.py` deletes the
 rows and records that have ended. `ForgottenFences` keeps the next fence of such a key above its last one.
 `lost_watermarks.py` refuses a start at which expired keys would return.
 """

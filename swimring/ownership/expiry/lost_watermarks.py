@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from swimring.errors import ConfigError
-from swimring.ownership.rollout.roll_notes import deletion_of
+from swimring.ownership.rollout.roll_heartbeats import deletion_of
 from swimring.storage import Ended
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ class State(enum.Enum):
 
 
 class LeaseEvent(enum.Enum):
-    """An event in the life of a lease."""
+    """An event that changes the state of a lease."""
 
     ASSIGNED = "the ring names this node"
     REASSIGNED = "the ring names another node, or this one drains"

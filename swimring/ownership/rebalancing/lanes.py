@@ -53,7 +53,7 @@ class Lanes:
 
     @asynccontextmanager
     async def enter(self, peer: str, *, size: int) -> AsyncIterator[None]:
-        """Wait for a place in the lane of ``peer``, in order to send ``size`` bytes, at least one."""
+        """Wait for a slot in the lane of ``peer``, in order to send ``size`` bytes, at least one."""
         if peer not in self._slots:
             self._slots[peer] = trio.Semaphore(LANE_WIDTH)
         self._bytes[peer] += size

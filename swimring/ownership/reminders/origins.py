@@ -2,7 +2,7 @@
 
 A reminder runs in a trace of its own, with a *link* to its origin. If it continued that trace, a reminder that sets
 itself again would make a trace without end. Only the start of a workflow run continues the trace, and only once: it
-marks the trace in its ``tracestate``, and a start from a marked trace is linked like any other reminder.
+flags the trace in its ``tracestate``, and a start from a flagged trace is linked like any other reminder.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from swimring._internal.private_hooks import CONTINUED, REMINDER_STARTED, notify
 from swimring.tracing import Trace, current_trace, use_trace
 
 _ORIGIN: Final = struct.Struct("16s8sB?")
-"""The ids of the trace and of the span, their flags, and whether the trace has that mark."""
+"""The ids of the trace and of the span, their flags, and whether the trace has that tracestate."""
 
 
 def current_origin() -> bytes:

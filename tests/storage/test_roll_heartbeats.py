@@ -13,7 +13,7 @@ from swimring.codec import encode
 from swimring.identity import Fence
 from swimring.node import check_settings, check_storage
 from swimring.ownership.durable.announcement import checksum_of
-from swimring.ownership.rollout.roll_notes import check_earlier_roll
+from swimring.ownership.rollout.roll_heartbeats import check_earlier_roll
 from swimring.storage import Existing, Save, open_storage
 from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb
 from tests.support.databases.postgres_server import find_programs

@@ -5,8 +5,8 @@
     the next attempt             finds the row, and no deletion
 
 A canary that only restarts looks the same, but its rows are still covered by tombstones. So while members differ, each
-updated node renews a *note*, a row whose age says when the last such node ran. Members that keep the keys in memory
-forget no tombstone for an hour after they have seen one, and a starting node accepts a note of that age.
+updated node renews a *heartbeat*, a row whose age says when the last such node ran. Members that keep the keys in
+memory forget no tombstone for an hour after they have seen one, and a starting node accepts a heartbeat of that age.
 """
 
 from __future__ import annotations
@@ -43,22 +43,22 @@ if TYPE_CHECKING:
 TOMBSTONES_STAY: Final = 3_600.0
 """Seconds after an updated node has gone in the midst of a roll, for which the others forget no tombstone."""
 RESTART_WITHIN: Final = 3_000.0
-"""The age of a note that a starting node accepts. The rest of `TOMBSTONES_STAY` is for its start."""
+"""The age of a heartbeat that a starting node accepts. The rest of `TOMBSTONES_STAY` is for its start."""
 _RESTART_UNWITNESSED: Final = 60.0
-"""The same if no member keeps tombstones for the note: they are then forgotten after a minute."""
+"""The same if no member keeps tombstones for the heartbeat: they are then forgotten after a minute."""
 _RENEW_INTERVAL: Final = 10.0
 _FENCE: Final = Fence(1, "roll")
-"""That of every note, so that any node may write it. Operators select the notes by its owner."""
+"""That of every heartbeat, so that any node may write it. Operators select the heartbeats by its owner."""
 
 
 def _key_of(owned: OwnedKeys[Any]) -> StateKey:
     return NO_SERVICE, f"roll {owned.service} {checksum_of(owned).hex()}".encode()
 
 
-async def keep_notes(
+async def keep_heartbeats(
     context: Context, client: StorageClient, rollout: Rollout, declarations: Callable[[], Iterable[OwnedKeys[Any]]]
 ) -> None:
-    """Renew the notes of the declarations for which a member differs, and delete them afterwards, until cancelled."""
+    """Renew the heartbeat of each declaration while a member differs, and then delete it, until cancelled."""
     storage = client.storage
     noted: set[OwnedKeys[Any]] = set()
     if not isinstance(client.storage, BuiltinStorage):  # it need not accept rows without a service
@@ -70,8 +70,8 @@ async def keep_notes(
         ended = [owned for owned in declarations() if owned in noted and owned not in differing]
         with suppress(StorageError):  # it is logged, and the next round tries again
             if differing:
-                note = partial(Save, fence=_FENCE, sequence=context.wall_ms(), content=b"", may_insert=True)
-                saves = [note(key=_key_of(owned)) for owned in differing]
+                heartbeat = partial(Save, fence=_FENCE, sequence=context.wall_ms(), content=b"", may_insert=True)
+                saves = [heartbeat(key=_key_of(owned)) for owned in differing]
                 await client.run("purge", 0, partial(storage.save, saves))
             if ended:
                 any_age = Ended(deleted_for=-math.inf, unused_for=-math.inf)
@@ -97,28 +97,30 @@ async def check_earlier_roll(
     is_in_memory_there = members and owned not in durable_there and len(durable_there) == len(theirs)
     if not is_in_memory_there or not isinstance(storage, BuiltinStorage):
         return
-    (note,) = await storage.rows_of([_key_of(owned)])
-    if note is None:
+    (heartbeat,) = await storage.rows_of([_key_of(owned)])
+    if heartbeat is None:
         return
-    written = wall_ms() - 1000 * note.age
-    is_witnessed = any(member.generation < written for member in members)  # it has seen the writer of the note
-    is_recent = note.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
+    written = wall_ms() - 1000 * heartbeat.age
+    is_witnessed = any(member.generation < written for member in members)  # it has seen the writer of the heartbeat
+    is_recent = heartbeat.age < (RESTART_WITHIN if is_witnessed else _RESTART_UNWITNESSED)
     if not is_recent and await _has_abandoned_row(storage, owned, durable_there):
-        found = f"rows of {owned.limits.name} remain from a deploy that was taken back {note.age / 60:.0f} minutes ago"
-        remedy = f"Delete them as for a retired service or, to keep them, run: {deletion_of(note, storage)}"
+        minutes = heartbeat.age / 60
+        found = f"rows of {owned.limits.name} remain from a deploy that was taken back {minutes:.0f} minutes ago"
+        remedy = f"Delete them as for a retired service or, to keep them, run: {deletion_of(heartbeat, storage)}"
         raise ConfigError("storage", storage.name, f"{found}, and would bring deleted keys back. {remedy}")
 
 
-def deletion_of(note: Row, storage: Storage) -> str:
+def deletion_of(heartbeat: Row, storage: Storage) -> str:
     """Return the statement that deletes a row of swimring's own, and none of another cluster or deploy."""
-    owner = note.fence.owner
-    key = note.key[1]  # the sequence is a time, which two rows of one node may share
+    owner = heartbeat.fence.owner
+    key = heartbeat.key[1]  # the sequence is a time, which two rows of one node may share
     if is_mongodb(storage.name):
-        wanted = {"owner": owner, "sequence": note.sequence, "key": key.decode("latin-1")}
+        wanted = {"owner": owner, "sequence": heartbeat.sequence, "key": key.decode("latin-1")}
         return f"db.swimring_states.deleteMany({json.dumps(wanted)})"
     is_postgresql = isinstance(storage, BuiltinStorage) and storage.kind == "postgresql"
     literal = f"decode('{key.hex()}', 'hex')" if is_postgresql else f"x'{key.hex()}'"
-    return f"DELETE FROM swimring_states WHERE owner = '{owner}' AND sequence = {note.sequence} AND key = {literal}"  # noqa: S608 - no input
+    where = f"owner = '{owner}' AND sequence = {heartbeat.sequence} AND key = {literal}"
+    return f"DELETE FROM swimring_states WHERE {where}"  # noqa: S608 - no input
 
 
 async def _has_abandoned_row(
