@@ -13,7 +13,7 @@ import pytest
 import trio
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Response
 
-from swimring import Caller, Channel, Overloaded, Request, Service, asgi
+from swimring import Caller, Channel, HandlerFailed, Overloaded, Reminder, Request, Service, asgi
 from swimring.asgi.program_state import publish
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.service.handlers import worded_errors
@@ -333,10 +333,73 @@ async def test_a_request_without_its_key_is_told_so_and_logs_no_failure(cluster,
             problems.append((await socket.receive())["problem"])
         problems.append((await site.post("/tabs/show")).json)
         assert {(problem["status"], "add ?key=" in problem["detail"]) for problem in problems} == {(400, True)}
-        # Only its run shows that `show` needs a key, and it may have called others by then.
-        assert [problem["maybe_executed"] for problem in problems] == [False, False, False, True]
+        # Only their runs show that the last three need a key, and they may have called others by then.
+        assert [problem["maybe_executed"] for problem in problems] == [False, True, True, True]
         assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
         # A handler that leaves out a key has a bug, for which the client is not to blame.
         assert (await site.post("/tabs/forget?key=a")).status == 500
         assert "calls without a key have no state" in caplog.text
+
+
+async def test_a_shared_stream_may_do_without_a_key(cluster):
+    tabs = Service("tabs")
+    drinks = tabs.own_keys(int, replicas=0)
+
+    def text_for(request):
+        return "choose a table" if request.key is None else f"{drinks.of(request).view} drinks"
+
+    @tabs.on("watch", idempotent=True, shared=True)
+    async def watch(request: Request) -> AsyncIterator[str]:
+        yield text_for(request)
+
+    @tabs.on("talk", shared=True)
+    async def talk(channel: Channel[int, str]) -> None:
+        await channel.send(text_for(channel.request))
+
+    async with serving(cluster, routes_of(tabs), tabs) as site:
+        assert (await site.fetch("GET", "/tabs/watch")).events[0].data == "choose a table"
+        async with site.connect("WS", "/tabs/talk") as socket:
+            assert await socket.receive() == {"item": "choose a table"}
+
+
+@pytest.mark.parametrize("key", ["a", None])
+async def test_a_handler_that_leaves_out_a_key_is_logged_as_failed(cluster, caplog, key):
+    tabs = Service("tabs")
+    drinks = tabs.own_keys(int, replicas=0)
+
+    @tabs.on("show")
+    async def show(request: Request) -> int:
+        return drinks.of(request).state
+
+    @tabs.on("forget")
+    async def forget(request: Request) -> int:
+        return await request.node.call(show, None)
+
+    [one] = await cluster.start(1, tabs)
+    with pytest.raises(HandlerFailed):
+        await one.node.call(forget, key)
+    errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+    assert errors == ["the call tabs:forget failed"]
+
+
+async def test_a_reminder_that_leaves_out_a_key_is_logged_as_failed(cluster, caplog):
+    tabs = Service("tabs")
+    drinks = tabs.own_keys(int, replicas=0)
+
+    @tabs.on("show")
+    async def show(request: Request) -> int:
+        return drinks.of(request).state
+
+    @drinks.on_reminder("close", once=False)
+    async def close(request: Request, reminder: Reminder[None]) -> None:
+        await request.node.call(show, None)
+
+    @tabs.on("open", once=True)
+    async def open_tab(request: Request) -> None:
+        await drinks.of(request).remind("close", after=1)
+
+    [one] = await cluster.start(1, tabs)
+    await one.node.call(open_tab, "a")
+    await trio.sleep(10)
+    assert "reminder" in [getattr(record, "unanswered", None) for record in caplog.records]

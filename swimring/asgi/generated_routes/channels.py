@@ -202,7 +202,6 @@ class ChannelRoute:
             race = _Race(tasks)
             race.start(partial(messages.read, socket, within=self._within))
             try:
-                self.fields.check_key(key)
                 async with caller.open(self._endpoint, key, **fields) as call:
                     race.start(partial(self._to_handler, messages, call))
                     race.prefer(await self._to_client(call, socket))  # this task is the third
