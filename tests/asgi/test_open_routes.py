@@ -360,6 +360,17 @@ async def test_a_route_may_hide_only_one_that_has_no_further_dependency(handler,
     assert (not refusal, "remove one" in refusal) == (starts, not starts)
 
 
+@pytest.mark.parametrize("name", ["tenant", "key"])
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_a_route_may_not_let_the_client_choose_what_a_hidden_route_gives(name, is_first):
+    routers = [asgi.routes(file), asgi.routes(file, given={name: signed_in})]
+    web = FastAPI()
+    for router in reversed(routers) if is_first else routers:
+        web.include_router(router, dependencies=GUARD)
+    refusal = await refusal_of(web)
+    assert (not refusal, "remove one" in refusal) == (is_first, not is_first)
+
+
 async def test_without_a_start_a_route_that_hides_a_guarded_one_refuses_its_requests():
     web = FastAPI()
     web.include_router(asgi.routes(invoices))
