@@ -11,23 +11,40 @@ from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
 
+async def start_release(release, *arguments):
+    command = [sys.executable, "-P", enum_orders.__file__, *arguments]
+    await trio.run_process(command, env={**environment(), "PYTHONPATH": str(release)})
+
+
 async def test_an_unchanged_program_rolls_there_and_back_and_a_shifted_enum_is_refused(previous, tmp_path):
     storage = str(tmp_path / "orders.sqlite")
-
-    async def start_previous(*seed):
-        command = [sys.executable, "-P", enum_orders.__file__, storage, *seed]
-        await trio.run_process(command, env={**environment(), "PYTHONPATH": str(previous)})
-
     with trio.fail_after(HANGS):
-        await start_previous()
+        await start_release(previous, storage)
         async with enum_orders.serve(storage) as node:
-            await start_previous(str(node.me.address))
+            await start_release(previous, storage, str(node.me.address))
         storage = str(tmp_path / "new.sqlite")  # on which the previous release has never served
         async with enum_orders.serve(storage):
             pass
-        await start_previous()
+        await start_release(previous, storage)
         async with enum_orders.serve(storage):
             pass
         with pytest.raises(ConfigError, match="keep PAID = 2"):
             async with enum_orders.serve(storage, statuses=["OPEN", "HELD", "PAID"]):
                 pass
+
+
+async def test_a_program_that_has_served_only_on_the_previous_release_starts_unless_its_enum_shifts(previous, tmp_path):
+    storage = str(tmp_path / "orders.sqlite")
+    with trio.fail_after(HANGS):
+        await start_release(previous, storage)
+        for texts in [], ["stars"]:
+            async with enum_orders.serve(storage, texts=texts):
+                pass
+        with pytest.raises(ConfigError, match="loses stars and gains phone"):
+            async with enum_orders.serve(storage, texts=["phone"]):
+                pass
+        with pytest.raises(ConfigError, match="keep PAID = 2"):
+            async with enum_orders.serve(storage, statuses=["OPEN", "HELD", "PAID"]):
+                pass
+        async with enum_orders.serve(storage):
+            pass

@@ -3,7 +3,7 @@
 import enum
 import sys
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import make_dataclass
 from typing import NamedTuple
 
 import trio
@@ -18,19 +18,14 @@ class Point(NamedTuple):
 
 
 @asynccontextmanager
-async def serve(storage, seed="127.0.0.1:1", *, statuses=("OPEN", "PAID")):
+async def serve(storage, seed="127.0.0.1:1", *, statuses=("OPEN", "PAID"), texts=("fax",)):
     status = enum.Enum("Status", statuses)
-
-    @dataclass
-    class Order:
-        state: status
-        at: Point
-
-    orders = KeyValue("orders", Order, durable=True)
+    order = make_dataclass("Order", [("state", status), ("at", Point), *((name, str, "") for name in texts)])
+    orders = KeyValue("orders", order, durable=True)
     async with open_node(orders, storage=storage, cluster="orders", listen="127.0.0.1:0", join=[seed]) as node:
         if await orders.get(node, "first") is None:
-            await orders.put(node, "first", Order(status.PAID, Point(1, 2)))
-        assert await orders.get(node, "first") == Order(status.PAID, Point(1, 2))
+            await orders.put(node, "first", order(status.PAID, Point(1, 2)))
+        assert await orders.get(node, "first") == order(status.PAID, Point(1, 2))
         yield node
 
 
