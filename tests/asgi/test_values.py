@@ -5,6 +5,7 @@ import html
 import json
 import math
 import random
+from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -539,3 +540,41 @@ async def test_a_route_takes_each_answer_of_a_route_of_the_same_type(network, se
                 taken.append(got.body)
     assert len(taken) > 120
     assert all(any(part in body for body in taken) for part in (b'"$zones"', b'"seats"'))
+
+
+class Backwards(dict):
+    def __iter__(self):
+        return reversed(self.keys())
+
+
+class BackwardsList(list):
+    def __iter__(self):
+        return reversed(self)
+
+
+class Rankings(BaseModel):
+    untyped: Any
+    typed: dict[str, int]
+    rows: list[str]
+
+
+@simulated
+async def test_a_subclass_of_a_container_reaches_a_web_client_as_it_iterates(network):
+    recent = OrderedDict(a=1, b=2)
+    recent.move_to_end("a")
+    rankings = {"ordered": recent, "backwards": Backwards(a=1, b=2)}
+    echo = Echo({})
+
+    @echo.service.on("plain")
+    async def plain(request: Request, name: str) -> list[Any]:
+        return [rankings[name], rankings[name], BackwardsList("ab")]
+
+    @echo.service.on("model")
+    async def model(request: Request, name: str) -> Rankings:
+        return Rankings.model_construct(untyped=rankings[name], typed=rankings[name], rows=BackwardsList("ab"))
+
+    async with echo.served(network):
+        for name in rankings:
+            parts = (await echo.web.post("/echo/plain", {"name": name})).json
+            parts += (await echo.web.post("/echo/model", {"name": name})).json.values()
+            assert [list(part) for part in parts] == [["b", "a"]] * 6
