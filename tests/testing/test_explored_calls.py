@@ -357,7 +357,8 @@ def test_a_fault_is_tried_without_its_suffix_if_the_test_fails_before_the_overta
     def check(written, expected):
         assert written == expected
 
-    assert summary_of(renaming("a", check), 2, only=OVERTAKEN).startswith("1 of 1 faults survived")
+    summary = summary_of(renaming("a", check), 2, only=OVERTAKEN)
+    assert summary.startswith("1 of 2 faults survived\n1 showed nothing, because the test ended too early")
 
 
 def test_a_comparison_that_fails_only_by_order_is_undecided():
@@ -708,6 +709,7 @@ def test_a_call_and_its_reply_get_one_warning_which_shows_what_differs_at_the_en
     assert [*search.notes()] == [
         f"warns with Unreachable at the call of shop store ({call})",
         f"    to see it again: --swimring-fault 'refuse {CALL}'",
+        f"    the program catches Unreachable at {call}",
         f"    the test fails at {first}: assert 'Unreachable' == 1",
         f"    if it went on, it would fail at {second}: assert [] == ['a']",
         "    the calls up to the end of the test, compared with a run without the fault:",
@@ -776,7 +778,7 @@ def test_code_for_recovery_gets_a_second_fault_only_after_a_basic_one(first, has
 
     summary = summary_of(with_shop(body, lambda act, _: act("a"), idempotent=True), only=first)
     assert summary.startswith("1 of 1 faults survived")
-    assert ("raise --swimring-explore-faults (second faults " in summary) == has_second
+    assert ("more were left (second faults " in summary) == has_second
 
 
 def test_the_sides_of_a_comparison_outlast_the_reset_of_a_fake():

@@ -342,7 +342,7 @@ def test_two_calls_that_hang_do_not_fail_if_the_reverse_order_hangs_too():
         await node.call(enter, None)
 
     search = explore(test, 1, only="overlap at open_door+2 #1 with call 2")
-    assert (search.failure, search.progress()) == (None, "1 of 1 faults tried, and 1 extra")
+    assert (search.failure, search.search.extra_tried) == (None, 1)
 
 
 # -------------------------------------------------------------------------------------------------------------- pollers

@@ -133,14 +133,6 @@ TRIALS_OF_0_7 = {
         "overlap at the reply of shop price from leaks_its_permit+2 #1 with call 2: survived",
         "lose at the reply of shop price from leaks_its_permit+2 #1: undecided",
     ],
-    "queue": [
-        "crash at act+2 > shares_a_queue+2 #1: undecided",
-        "overlap at act+2 > shares_a_queue+2 #1 with call 2: undecided",
-        "delay at act+2 > shares_a_queue+2 #1: survived",
-        "crash after act+2 > shares_a_queue+2 #1: undecided",
-        "partition at act+2 > shares_a_queue+2 #1: undecided",
-        "pause after act+2 > shares_a_queue+2 #1: undecided",
-    ],
     "payment": [
         "crash after a commit of orders #1: survived",
         "crash at the answer of orders pay #1: void",
@@ -152,7 +144,7 @@ TRIALS_OF_0_7 = {
 }
 
 
-@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, PROGRAMS))
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, TRIALS_OF_0_7))
 def test_ordinary_trials_are_those_of_release_0_7_and_come_first(trials, name):
     search = explore(PROGRAMS[name], 6)
     assert [text for text, _ in trials[:6]] == TRIALS_OF_0_7[name]
@@ -237,10 +229,11 @@ def test_a_handler_that_still_raises_after_the_recovery_warns_with_its_line(expi
 
 
 @pytest.mark.parametrize(("nodes", "budget", "suffix"), [(1, 1, ""), (2, 2, " closely")])
-def test_a_call_that_gets_the_answer_of_another_on_its_node_warns(nodes, budget, suffix):
+def test_a_call_that_gets_the_answer_of_another_fails_and_in_an_extra_trial_warns(nodes, budget, suffix):
     overlap = "overlap at act+2 > shares_a_queue+2 #1 with call 2"
     summary = summary_of(serving(shares_a_queue, gets_own_names, nodes=nodes), budget, only=overlap + suffix)
-    assert f"to see it again: --swimring-fault '{overlap} closely'" in summary
+    assert f"to see it again: --swimring-fault '{overlap}{suffix}'" in summary
+    assert summary.startswith("fails") == (not suffix)
 
 
 def test_a_lock_in_a_global_excuses_a_hang_after_a_kill():

@@ -103,6 +103,10 @@ def test_a_permit_with_a_long_lease_survives(options):
     assert SURVIVED in abandoned(**options)
 
 
+def test_a_session_that_expires_in_the_gap_survives():
+    assert SURVIVED in abandoned(shields=True, session=20)
+
+
 def test_a_durable_reservation_that_a_reminder_ends_after_a_day_survives():
     desk, rooms = Service("desk"), Service("rooms")
     guests = rooms.own_keys(str, durable=True)
@@ -201,14 +205,13 @@ def test_a_cancelled_login_that_rightly_counts_as_an_attempt_only_warns():
     [
         ({"sweeps": 10}, "work in the background may yet clean up"),
         ({"sweeps": 600}, "work in the background may yet clean up"),
-        ({"shields": True, "session": 20}, "it does so without the cancellation, too"),
     ],
 )
-def test_an_abandoned_call_is_undecided_if_a_sweeper_or_the_pause_can_explain_it(options, reason):
+def test_an_abandoned_call_is_undecided_if_a_sweeper_can_explain_it(options, reason):
     assert f"1 undecided, because a later call gets another answer, but {reason}" in abandoned(**options)
 
 
-def test_a_later_answer_that_depends_on_the_abandoned_call_is_undecided():
+def test_a_later_answer_that_depends_on_the_abandoned_call_survives():
     async def test(cluster):
         app = Service("queue")
         served = []
@@ -222,7 +225,7 @@ def test_a_later_answer_that_depends_on_the_abandoned_call_is_undecided():
         node = await start(cluster, app)
         assert [await node.call(serve, "ada"), await node.call(serve, "bob")] == [1, 2]
 
-    assert "without the cancellation, too" in summary_of(test, 2, only="abandon", is_strict=True)
+    assert SURVIVED in summary_of(test, 2, only="abandon", is_strict=True)
 
 
 def test_a_cart_that_expires_unless_it_is_paid_is_no_leak():
@@ -243,7 +246,7 @@ def test_a_cart_that_expires_unless_it_is_paid_is_no_leak():
         await node.call(pay, "ada")
         assert await node.call(wrap, "ada")
 
-    assert "without the cancellation, too" in summary_of(test, 2, only="abandon", is_strict=True)
+    assert SURVIVED in summary_of(test, 2, only="abandon", is_strict=True)
 
 
 # ---------------------------------------------------------------------------------------------------- stamps of one key

@@ -57,7 +57,7 @@ def test_reported_fault():
     search = explore(with_program(check), only="crash at work+3")
     assert search.summary()[0] == "no verdict: 0 of 1 faults survived"
     assert search.summary()[1].startswith("1 undecided, because the test ends with ConnectionResetError; such as")
-    assert search.summary()[2].startswith("    there the test ends at test_search_cases.py:")
+    assert search.summary()[2].startswith("    that trial, which proves no bug, ends at test_search_cases.py:")
     assert (search.no_verdict, search.runs_only_once) == ("too many faults are undecided", False)
 
 
@@ -68,6 +68,14 @@ def test_slow_test():
     assert (
         verdict_of(with_program(check), "pause at work+3 #1") == "the test fails, but it does so from the delay alone"
     )
+
+
+def test_an_undecided_trial_shows_the_line_of_its_assertion_but_not_the_values():
+    def check(_done):
+        assert trio.current_time() < 2
+
+    ending = explore(with_program(check), only="pause at work+3").summary()[2]
+    assert ending.endswith(f"proves no bug, ends at test_search_cases.py:{check.__code__.co_firstlineno + 1}")
 
 
 def test_unchecked_fault():
@@ -110,7 +118,7 @@ def quoting():
 def test_fallback():
     search = explore(quoting(), 1, only="refuse")
     assert (search.failure, search.no_verdict) == (None, "")
-    assert search.summary()[0] == "0 of 1 faults survived"
+    assert search.summary()[:2] == ["0 of 1 faults survived", "1 led to a warning, or were accepted"]
     headline, *_, advice = search.notes()
     assert headline.startswith("warns with Unreachable at the call of shop discount")
     assert advice == '    if that is intended: @pytest.mark.swimring_accept("shop discount")'

@@ -142,20 +142,28 @@ def test_each_evidence_has_one_rule_before_those_for_a_single_run():
     assert [rule.condition for rule in RULES[: len(Evidence)]] == list(Evidence)
 
 
-def test_mixed_answers_get_a_second_look_unless_keys_were_lost_and_a_refusal_gets_none():
+def test_a_broken_stream_gets_a_second_look_even_if_keys_were_lost_and_a_refusal_gets_none():
     run = ended_with(AssertionError())
-    assert judge_run(run, Evidence.MIXED_ANSWERS).needs_second_look
     assert not judge_run(run, Evidence.SERIAL_BUT_FOR_REFUSAL).needs_second_look
     with_loss = replace(run, aftermath=Aftermath(lost_services=frozenset({"shop"})))
-    assert not judge_run(with_loss, Evidence.MIXED_ANSWERS).needs_second_look
+    assert not judge_run(with_loss).needs_second_look
     assert judge_run(replace(with_loss, stream=StreamEnd.BROKEN)).needs_second_look
+
+
+@pytest.mark.parametrize(
+    ("repeated_at", "usual", "is_lasting"), [(216, {}, True), (214, {}, False), (216, {"a step raises": 1}, False)]
+)
+def test_an_error_lasts_if_it_is_repeated_after_the_recovery_and_the_script_lacks_it(repeated_at, usual, is_lasting):
+    trial = Trial(faults=(CRASH,), script=Script(failed_work=usual))
+    run = replace(ended_with(), trial=trial, record=Script(failed_work={"a step raises": repeated_at}))
+    assert bool(run.lasting_error) == is_lasting
 
 
 def test_an_ordinary_trial_can_warn_without_a_call_to_blame():
     script = Script()
     trials = OrdinaryTrials(None, script, Agenda((), has_locks=False), AcceptedNames([]))
     trials.warn(Finding(ended_with(KeyError()), ["details"], Severity.NEVER_FAILS))
-    assert [lines[1:] for lines in trials.warnings] == [["details"]]
+    assert [lines[1:] for lines in trials.warnings.values()] == [["details"]]
 
 
 @pytest.mark.parametrize(

@@ -22,17 +22,12 @@ The standard name is systematic fault injection: run the test once as it is, and
     second look      an extra trial that repeats an undecided ordinary one
     fallback         the program's deliberate answer to a failed call
 
-`verdicts` has the whole way from a run to its verdict and its severity. With ``--swimring-explore-strict``, a search is
-strict:
-
-    the failed trial is                                    a usual search    a strict search
-    ordinary, and no fallback explains it                  fails             fails
-    ordinary with a fallback, or extra                     warns             fails
-    extra, and a sound program can end in the same way     warns             warns
+`verdicts` has the whole way from a run to its verdict and its severity. ``--swimring-explore-strict`` makes a search
+*strict*: a warning then fails the test, unless a sound program can end in the same way.
 
 Invariant: unless the search is strict, the test fails only by an ordinary trial that no control run and no recognised
-fallback explains. It passes only if the survived ordinary trials, plus the warnings of ordinary trials, outnumber
-the undecided crashes, partitions, pauses and freezes. If it does neither, it has no verdict.
+fallback explains, or by an error that outlasts the recovery. It passes only if the survived ordinary trials, plus the
+warnings of ordinary trials, outnumber the undecided host faults. If it does neither, it has no verdict.
 
 Read in this order. The folder starts no simulation: `runs.RunTrial` is all that it needs from outside.
 
@@ -50,8 +45,8 @@ Read in this order. The folder starts no simulation: `runs.RunTrial` is all that
 A *key* is an actor of swimring, and a *cast* is a call without a reply. A key *in memory* has state that is not saved.
 
 The code marks each named case with ``# case:``. They have tests in ``test_search_cases.py``,
-``test_explored_programs.py``, ``test_explored_web.py`` and ``test_leaks_and_stamps.py``. The last column is for a
-usual search:
+``test_explored_programs.py``, ``test_explored_web.py``, ``test_explored_keys.py`` and
+``test_leaks_and_stamps.py``. The last column is for a usual search:
 
     wrong result    a crash makes the test fail, and the same waits without it do not        the test fails
     reported fault  the test ends with the error that reports the fault, as ConnectionLost   undecided
@@ -63,6 +58,7 @@ usual search:
     half done       after a lost reply, some answers show the effect and others do not       warns
     paused callee   a pause or crash fails such a call, and a clean fallback follows         warns
     accepted call   a fallback at a name that the user has marked with ``swimring_accept``   left out, and counted
+    lasting error   work in the background still repeats an error after the recovery         the test fails
     leaked permit   a caller gives up for good, and the next one is never served             warns
     clock behind    a machine whose clock is behind turns two times around                   warns
     opposite locks  two steps that are made to overlap both hang                             the test fails

@@ -2,26 +2,28 @@
 
     ada's call takes a permit -> ada gives up -> `finally: await give_back()` is cancelled, too -> bob waits for ever
 
-The trial cancels a call of the test (a step), and after a *gap* sends a later step, its partner. Only the answer of the
-partner counts, since the rest of the test may fail from the gap, or from the new order. Its usual answer is the one
-that it gets without faults. The gap grows from seconds to 400 days, until the partner gets that answer, as when a
-lease has ended. It stops growing if work goes on in the background, which may yet clean up, and is slow to simulate.
+The trial cancels a call of the test (a step). After a *gap* it sends a later step, its partner, and the first anew.
+All answers from there on are compared with two *controls*, in which the step is never sent, or runs to its end. The gap
+grows from seconds to 400 days, until one of them fits, as when a lease has ended. It stops growing if work goes on in
+the background, which may yet clean up, and is slow to simulate.
 
-Another answer proves nothing: "busy" may be a leak, but a cancelled login rightly counts as an attempt.
+Another answer of the partner proves nothing: "busy" may be a leak, but a cancelled login rightly counts as an attempt.
 The trial is an extra one, since even no answer is no proof: a lease of over 400 days looks like a leak, and so does a
 waiter that takes over only after `HANGS_AFTER`.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from .answers import plain, unordered
-from .runs import HANGS_AFTER, RECOVERS_WITHIN, Serial
+from .answers import plain
+from .runs import HANGS_AFTER, RECOVERS_WITHIN
+from .serial_orders import SerialOrders, outcome_of
 from .verdicts import Evidence, Judgement, judge_run
 
 if TYPE_CHECKING:
-    from .runs import Run, RunTrial, Trial
+    from .runs import Run, RunTrial, Serial, Trial
     from .script import Script, Step
 
 _DAY: Final = 86_400.0
@@ -30,50 +32,50 @@ _LONGER_GAPS: Final = 3 * _DAY, 400 * _DAY
 next one slow to simulate."""
 
 
-def judge_abandonment(trial: Trial, run_trial: RunTrial, script: Script) -> Judgement:
+class Controls(SerialOrders):
+    """The runs in which an abandoned step is never sent, or runs to its end. All trials of two steps share them."""
+
+    def __init__(self, run_trial: RunTrial, script: Script, trial: Trial, pair: Serial) -> None:
+        """Give these runs the gap of ``trial``, in which a session or a cart may rightly expire."""
+        super().__init__(run_trial, script, replace(trial, recovers_within=0.0), pair, hold=0)
+        orders = ("partner", "again"), ("first", "partner", "again")
+        self._orders = [pair._replace(order=order, gap=trial.gap) for order in orders]
+
+    def explain_partner(self, run: Run) -> bool:
+        """Return whether the partner has got the answer that it gets in one of the controls."""
+        partner = self._pair.partner.id
+        return partner in run.answers and self.match({partner: plain(run.answers[partner])})
+
+
+def judge_abandonment(trial: Trial, run_trial: RunTrial, script: Script, controls: Controls) -> Judgement:
     """Run ``trial``, whose gap is an hour, and with other gaps as needed. Return the verdict on it."""
-    steps = Serial.of(trial.faults[0], script)
-    partner = steps.partner
+    partner = script.step(trial.faults[0].partner)
     short = run_trial(trial.with_gap(min(RECOVERS_WITHIN, trial.gap)))
     if short.injection_error is not None or not short.has_had_all_faults:
         return judge_run(short)
-    if _has_usual_answer(short, partner):
-        return judge_run(short, Evidence.PARTNER_IS_SERVED)
+    if not short.errors:
+        return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
     if _works_late_in_gap(short):
         return judge_run(short, Evidence.CLEANUP_MAY_FOLLOW)
-    if _differs_without_cancellation(trial, steps, run_trial, script):
-        return judge_run(short, Evidence.PARTNER_DIFFERS_ANYWAY)
-
-    shown = run_trial(trial)  # a report has this run, because a replay repeats it
-    if _has_usual_answer(shown, partner) or not shown.errors:  # without errors, the test does not check that answer
-        return judge_run(shown, Evidence.PARTNER_IS_SERVED)
-    latest = shown
+    latest = run_trial(trial.prompted(script))
+    if controls.match(outcome_of(latest)):
+        return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
+    is_served = controls.explain_partner(latest)
     for gap in _LONGER_GAPS:
         if not _has_idle_gap(latest):
-            return judge_run(shown, Evidence.CLEANUP_MAY_FOLLOW)
-        if gap == _LONGER_GAPS[-1]:  # give the partner longer, too: it may take a permit over after a time-out
-            latest = run_trial(trial.with_gap(gap, answers_within=HANGS_AFTER))
-        else:
-            latest = run_trial(trial.with_gap(gap))
-        if _has_usual_answer(latest, partner):
-            return judge_run(latest, Evidence.PARTNER_IS_SERVED)
-    # case: leaked permit
-    is_blocked = _has_no_answer(shown, partner) and _has_no_answer(latest, partner)
-    return judge_run(shown, Evidence.PARTNER_IS_BLOCKED if is_blocked else Evidence.PARTNER_GETS_OTHER_ANSWER)
-
-
-def _differs_without_cancellation(trial: Trial, steps: Serial, run_trial: RunTrial, script: Script) -> bool:
-    """Return whether the partner also gets another answer if the first step is never sent, or runs to its end.
-
-    Both runs have the gap of ``trial``, in which a session or a cart may rightly expire.
-    """
-    run_to_its_end = steps._replace(gap=trial.gap)
-    never_run = run_to_its_end._replace(order=("partner",))
-    for serial in (never_run, run_to_its_end):
-        control = run_trial(trial.quick().in_order(serial).prompted(script))
-        if not _has_usual_answer(control, steps.partner):
-            return True
-    return False
+            return judge_run(short, Evidence.CLEANUP_MAY_FOLLOW)
+        # At last give the partner longer, too: it may take a permit over after a time-out.
+        longer = trial.with_gap(gap, answers_within=HANGS_AFTER) if gap == _LONGER_GAPS[-1] else trial.with_gap(gap)
+        latest = run_trial(longer.prompted(script))
+        if controls.match(outcome_of(latest)) or (not is_served and controls.explain_partner(latest)):
+            return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
+    shown = run_trial(trial)  # a report has this run, because a replay repeats it
+    if not shown.errors:
+        return judge_run(shown, Evidence.NOTHING_LEFT_BEHIND)
+    is_blocked = _has_no_answer(shown, partner) and _has_no_answer(latest, partner)  # case: leaked permit
+    # A test that fails in a control, too, expects its own order. It would also fail by a harmless gap in its numbers.
+    is_certain = is_blocked or (is_served and controls.pass_test(orders=1))
+    return judge_run(shown, Evidence.LEFT_BEHIND if is_certain else Evidence.MAYBE_LEFT_ON_PURPOSE)
 
 
 def _works_late_in_gap(run: Run) -> bool:
@@ -89,9 +91,3 @@ def _has_idle_gap(run: Run) -> bool:
 
 def _has_no_answer(run: Run, step: Step) -> bool:
     return bool(run.hang) and step.id not in run.answers
-
-
-def _has_usual_answer(run: Run, step: Step) -> bool:
-    if step.id not in run.answers:
-        return False
-    return unordered(plain(run.answers[step.id])) == unordered(plain(step.answer))

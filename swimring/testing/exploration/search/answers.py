@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -72,3 +73,8 @@ def leaves(*values: object) -> set[str]:
     for value in values:
         unordered(plain(value), found.add)
     return found
+
+
+def shape(*values: object) -> set[str]:
+    """Return the `leaves` of ``values``, with "#" for each number other than 0, also within a text."""
+    return {re.sub(r"\d[\d.]*", lambda number: "#" if number[0].strip("0.") else "0", leaf) for leaf in leaves(*values)}

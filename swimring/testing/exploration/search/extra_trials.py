@@ -9,9 +9,9 @@ hide behind that, so a second look repeats the trial:
 To spare sound programs, an extra trial does what a careful client would do once the program has had time to recover:
 see `runs.Policy`.
 
-Invariant: extra trials take neither budget nor faults from the ordinary ones. They affect a pass in two ways. A second
-look that survives counts as a survived ordinary trial. And a trial that breaks a global leaves the test without a
-verdict, since the test cannot run again in this process.
+Invariant: extra trials take neither budget nor faults from the ordinary ones. But a second look that survives counts
+as a survived ordinary trial, and a `Run.lasting_error` fails the test. A trial that breaks a global leaves the test
+without a verdict, since the test cannot run again in this process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from .fallbacks import failed_call
-from .findings import Finding, Tally, WarningKey, Warnings
+from .findings import Finding, Tally
 from .judge import Judge
 from .reports import report_on
 from .runs import StreamEnd, Trial
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .findings import AcceptedNames
     from .globals_check import GlobalsCheck
     from .ordinary_trials import OrdinaryTrials
-    from .runs import Run, RunTimedOut
+    from .runs import RunTimedOut
     from .script import Script
     from .verdicts import Judgement
 
@@ -44,14 +44,14 @@ class ExtraTrials:
     Attributes:
         tally: their verdicts, without those of second looks, which are outside of any budget.
         tried: their number, with the second looks.
-        warnings: at most one for each `WarningKey`.
+        warnings: the lines of at most one for each `signature_of` and severity.
     """
 
     def __init__(self, check: GlobalsCheck, script: Script, ordinary: OrdinaryTrials, accepted: AcceptedNames) -> None:
         """Make all runs through ``check``."""
         self.tally = Tally()
         self.tried = 0
-        self.warnings = Warnings[WarningKey]()
+        self.warnings: dict[tuple[str, Severity], list[str]] = {}
         self._globals = check
         self._script = script
         self._ordinary = ordinary
@@ -85,37 +85,36 @@ class ExtraTrials:
         severity = severity_of(failure)
         if self.has_warned_of(signature_of(run), severity):
             return None
-        names = self._names_to_accept(run)
+        site = failed_call(run, self._script)
+        # The names by which ``swimring_accept`` silences the warning, the most useful first.
+        names = [] if severity is Severity.FAILS_ALWAYS else [*(site.names if site else ()), *run.names]
         name = self._accepted.first_of(names)
         if name is not None:
             self._accepted.count(name, [run.fault])
             return None
-        site = failed_call(run, self._script)
-        if site is not None and site in self._ordinary.warnings:
+        if site in self._ordinary.warnings:
             return None
         report = report_on(failure, self._globals.run_extra, self._script, names)
         return Finding(run, report, severity)
 
     def warn(self, finding: Finding) -> None:
         """Keep ``finding`` as a warning. Dropping trials here would change which ordinary ones fit into the budget."""
-        key = WarningKey(signature_of(finding.run), finding.severity)
-        self.warnings.add(key, finding.run.description, finding.report)
+        self.warnings[signature_of(finding.run), finding.severity] = finding.as_warning()
 
     def has_warned_of(self, signature: str, severity: Severity = Severity.FAILS_IF_STRICT) -> bool:
         """Return whether a warning has this ``signature``, and is at least as grave. A milder one hides nothing."""
-        return any(WarningKey(signature, shown) in self.warnings for shown in (severity, Severity.FAILS_IF_STRICT))
+        return any((signature, shown) in self.warnings for shown in (severity, Severity.FAILS_IF_STRICT))
 
     def warn_of_timeout(self, error: RunTimedOut) -> None:
         """Report that the extra trials have ended early."""
-        key = WarningKey("timeout", Severity.NEVER_FAILS)
-        self.warnings.add(key, "a timeout, which has ended the extra trials", [str(error)])
+        headline = "warns with a timeout, which has ended the extra trials"
+        self.warnings["timeout", Severity.NEVER_FAILS] = [headline, str(error)]
 
     def summary(self) -> Iterator[str]:
         """Yield the counts, and what the trials leave open."""
-        counted = self.tally.tried - self.tally.void
-        if counted:
-            yield f"{self.tally.survived} of {counted} extra faults survived"
-            for line in self.tally.undecided_lines():
+        if self.tally.tried:
+            yield f"{self.tally.survived} of {self.tally.tried} extra faults survived"
+            for line in self.tally.other_lines():
                 yield f"    {line}"
         if self._reopened:
             yield (
@@ -134,8 +133,3 @@ class ExtraTrials:
             # which then seem to explain the trial. If a stream was served again, the error was only that of its break.
             return self._globals.run_and_blame() or judgement
         return judgement
-
-    def _names_to_accept(self, run: Run) -> list[str]:
-        """Return the names by which ``swimring_accept`` silences the warning of ``run``, the most useful first."""
-        site = failed_call(run, self._script)
-        return [*(() if site is None else site.names), *run.names]

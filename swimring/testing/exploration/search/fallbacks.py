@@ -22,6 +22,7 @@ from .faults import CALL, FAILED_OR_LATE, REPLY, Effect, Kind, PointFault
 from .kinds.passages import catches_errors
 from .runs import Trial
 from .serial_orders import outcome_of
+from .symptoms import reports_fault
 from .verdicts import Evidence, Verdict, judge_run
 
 if TYPE_CHECKING:
@@ -35,18 +36,44 @@ if TYPE_CHECKING:
 
 
 def failed_call(run: Run, script: Script) -> Site | None:
-    """Return the call that the fault has failed or delayed; always None for a crash, partition, pause or freeze."""
+    """Return the failed or late call that a fallback may have answered; always None for a host fault."""
+    if run.lasting_error:
+        return None
     if run.fault.kind in FAILED_OR_LATE:
-        return run.passage.site
+        return None if _is_retried_unseen(run, script) else run.passage.site
     if run.fault.traits.effect is Effect.MOVES_KEYS:
         return _first_new_failure(run, script)
     return None
 
 
+def _is_retried_unseen(run: Run, script: Script) -> bool:
+    """Return whether neither the program nor the test has met the failed call's error, and the call was repeated."""
+    fault = run.fault
+    step = script.passage_of(fault).step
+    if fault.kind not in {Kind.REFUSE, Kind.LOSE, Kind.OUTAGE} or step is None or catches_errors(run.passage.site):
+        return False
+    if fault.kind is Kind.OUTAGE:
+        # So long a delay may rightly let something expire, or show to another call. But old work must not undo newer.
+        newer = script.step(fault.until) if fault.until else None
+        if newer is None or (newer.handler, newer.target) != (step.handler, step.target):
+            return False
+        if str(run.answers.get(newer.id)) != str(newer.answer):
+            return False
+        step = newer
+
+    def attempts(record: Script) -> int:
+        so_far = (
+            passage for passage in record.passages.values() if passage.step and passage.step.number <= step.number
+        )
+        return sum(passage.point == fault.point for passage in so_far)
+
+    return attempts(run.record) > attempts(script) and not any(reports_fault(error) for error, _ in run.step_errors)
+
+
 def _first_new_failure(run: Run, script: Script) -> Site | None:
     """Return the first call between services that has failed otherwise than in ``script``."""
     for site, error in run.record.failed_calls:
-        if (site, error) not in script.failed_calls:
+        if (site, error) not in script.failed_calls and not site.is_sent:
             return site
     return None
 
@@ -73,7 +100,7 @@ class Fallbacks:
     def find_call_to_blame(self, run: Run) -> Site | None:
         """Return the call whose fallback may explain the failed ``run``. The proof depends on the fault's `Effect`.
 
-        RAISES, IS_LATE   needs no proof: the fault was aimed at that call
+        RAISES, IS_LATE   the fault was aimed at that call. It is blamed unless it was retried unseen
         MOVES_KEYS        the call has newly failed. A node that drains or stalls refuses or delays calls, as above
         HOST_FAULT        also a clean fallback. It cuts work off midway, so a call may fail beside a true bug
         NO_ERROR          no call is blamed

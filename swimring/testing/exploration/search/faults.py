@@ -29,6 +29,7 @@ REPLY: Final = "at the reply of "
 STREAM: Final = "at the stream of "
 OPENING: Final = "at the opening of "
 CLOCK: Final = "at the clock of "
+TURN: Final = "at the turn of "
 
 
 class Kind(StrEnum):
@@ -47,6 +48,7 @@ class Kind(StrEnum):
     LOSE = auto()
     BREAK = auto()
     DELAY = auto()
+    DEFER = auto()
     CLOG = auto()
     MUTE = auto()
     CANCEL = auto()
@@ -83,11 +85,7 @@ class Check(Enum):
 
 
 class Traits(NamedTuple):
-    """How the search treats a kind of fault. Outside this module and `kinds`, it reads these in place of the kind.
-
-    Three places do name a kind. `verdicts` knows that a BREAK needs an item. `findings` counts the lost replies of
-    LOSE. `fallbacks` makes a LOSE and a REFUSE of its own, to compare their answers.
-    """
+    """How the search treats a kind of fault. Outside this module and `kinds`, it mostly reads these, not the kind."""
 
     effect: Effect
     check: Check
@@ -112,6 +110,7 @@ TRAITS: Final = {
     Kind.LOSE:      Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
     Kind.BREAK:     Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
     Kind.DELAY:     Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
+    Kind.DEFER:     Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
     Kind.CLOG:      Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
     Kind.MUTE:      Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
     Kind.CANCEL:    Traits(Effect.NO_ERROR,   Check.CONTROL_RUNS,  always_extra=True,  harms_one_node=True),
@@ -164,8 +163,8 @@ class PointFault(NamedTuple):
 
     @property
     def is_host_fault(self) -> bool:
-        """Whether it is one of the `HOST_FAULTS`."""
-        return self.kind in HOST_FAULTS
+        """Whether it is one of the `HOST_FAULTS`, and the test goes on calling. With `until`, the test is held."""
+        return self.kind in HOST_FAULTS and not self.until
 
     @property
     def words(self) -> str:
@@ -223,12 +222,14 @@ class _Syntax(NamedTuple):
 _NUMBER: Final = "[1-9][0-9]{0,8}"
 _AWAIT: Final = "at (?!the )"
 """Matches "at pay+3". All other points that begin with "at" go on with "the", as "at the call of" does."""
-_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPENING}|{CLOCK})(?:at|after|before) "
+_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPENING}|{CLOCK}|{TURN})(?:at|after|before) "
 """Matches the points at which a whole process can be hit: a line of the user, a commit, or the end of a handler."""
 _UNTIL: Final = f"(?: until call (?P<until>{_NUMBER}))?"
 _PARTNER: Final = f" with call (?P<partner>{_NUMBER})"
+_SLOWLY: Final = "(?P<slowly> slowly)?"
 _SYNTAX: Final = {
     **{kind: _Syntax(f"a {kind}", _OF_HOST) for kind in HOST_FAULTS},
+    Kind.CRASH: _Syntax("a crash", _OF_HOST, _UNTIL),
     Kind.STALL: _Syntax("a long pause of the process", _OF_HOST, _UNTIL),
     Kind.DRAIN: _Syntax("an orderly restart of the process", _OF_HOST),
     Kind.ROLL: _Syntax("a rolling restart of all nodes", REPLY),
@@ -238,11 +239,12 @@ _SYNTAX: Final = {
     Kind.LOSE: _Syntax("a lost connection", f"{CALL}|{REPLY}"),
     Kind.BREAK: _Syntax("StreamLost after the first item", STREAM),
     Kind.DELAY: _Syntax("a delay", f"{CALL}|{OPENING}|{REPLY}|{_AWAIT}", _UNTIL),
+    Kind.DEFER: _Syntax("late reminders", CALL, _UNTIL),
     Kind.CLOG: _Syntax("a late request to another system", _AWAIT),
     Kind.MUTE: _Syntax("a late reply from another system", _AWAIT),
     Kind.CANCEL: _Syntax("a caller that gives up and calls again", f"{REPLY}|{_AWAIT}"),
     Kind.ABANDON: _Syntax("a caller that gives up for good", f"{REPLY}|{_AWAIT}", _PARTNER),
     Kind.SKEW: _Syntax("a wall clock that is a little behind", CLOCK),
-    Kind.OVERLAP: _Syntax("an overlap of two calls", f"{CALL}|{REPLY}|{_AWAIT}", f"{_PARTNER}(?P<slowly> slowly)?"),
+    Kind.OVERLAP: _Syntax("an overlap of two calls", f"{CALL}|{REPLY}|{TURN}|{_AWAIT}", _PARTNER + _SLOWLY),
 }
 assert _SYNTAX.keys() == set(Kind)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from .faults import REPLY, Kind
 from .reports import failure_of
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from .script import Site
     from .verdicts import Judgement, Severity
 
-_Subject = TypeVar("_Subject")
-
 
 class Finding(NamedTuple):
     """A failed trial that the user gets to see."""
@@ -31,12 +29,9 @@ class Finding(NamedTuple):
     site: Site | None = None
     """The call whose fallback may explain it. Only the warning of an ordinary trial has one."""
 
-
-class WarningKey(NamedTuple):
-    """Failed extra trials with the same `signature_of` and the same severity share one warning."""
-
-    signature: str
-    severity: Severity
+    def as_warning(self) -> list[str]:
+        """Return the lines of its warning, the headline first."""
+        return [f"warns with {self.run.description}", *self.report]
 
 
 class Tally:
@@ -45,10 +40,8 @@ class Tally:
     def __init__(self) -> None:
         """Begin without trials."""
         self._counts = Counter[Verdict]()
-        self._reasons: dict[Faults, str] = {}
-        """Why each undecided trial is undecided."""
-        self._failure_texts: dict[Faults, str] = {}
-        """How the test has ended in such a trial, if it has failed or hung."""
+        self._reasons: dict[Faults, tuple[str, str]] = {}
+        """Why each undecided trial is undecided, and how the test has ended there if it has failed or hung."""
         self._second_looks: list[tuple[str, Faults]] = []
         """The undecided trials that wait for a second look, each as the signature of its failure and its faults."""
 
@@ -63,11 +56,6 @@ class Tally:
         return self._counts[Verdict.SURVIVED]
 
     @property
-    def void(self) -> int:
-        """The number of trials in which the test has ended too early to show anything."""
-        return self._counts[Verdict.VOID]
-
-    @property
     def undecided(self) -> list[Faults]:
         """The faults of each undecided trial."""
         return list(self._reasons)
@@ -78,9 +66,8 @@ class Tally:
         if judgement.verdict is not Verdict.UNDECIDED:
             return
         run = judgement.run
-        self._reasons[run.trial.faults] = judgement.reason
-        if run.hang or run.errors:
-            self._failure_texts[run.trial.faults] = failure_of(run)
+        ending = failure_of(run, shows_assertion=False) if run.hang or run.errors else ""
+        self._reasons[run.trial.faults] = judgement.reason, ending
         if judgement.needs_second_look:
             self._second_looks.append((signature_of(run), run.trial.faults))
 
@@ -98,38 +85,21 @@ class Tally:
         self._counts[Verdict.UNDECIDED] -= 1
         self._counts[Verdict.SURVIVED] += 1
 
-    def undecided_lines(self) -> Iterator[str]:
-        """Yield each reason with its first trial, and with the way in which the test has ended there."""
+    def other_lines(self) -> Iterator[str]:
+        """Yield the counts of the trials that were not survived. Each reason for no decision has its first trial."""
         by_reason: dict[str, list[Faults]] = {}
-        for faults, reason in self._reasons.items():
+        for faults, (reason, _) in self._reasons.items():
             by_reason.setdefault(reason, []).append(faults)
         for reason, trials in by_reason.items():
             example = trials[0]
             yield f"{len(trials)} undecided, because {reason}; such as {Trial(faults=example)}"
-            if example in self._failure_texts:
-                yield f"    there the test ends {self._failure_texts[example]}"
-
-
-class Warnings(Generic[_Subject]):
-    """At most one warning for each subject. Ordinary trials warn of a `Site`, and extra trials of a `WarningKey`."""
-
-    def __init__(self) -> None:
-        """Begin without warnings."""
-        self._lines: dict[_Subject, list[str]] = {}
-
-    def __contains__(self, subject: _Subject) -> bool:
-        return subject in self._lines
-
-    def __len__(self) -> int:
-        return len(self._lines)
-
-    def __iter__(self) -> Iterator[list[str]]:
-        """Yield the lines of each warning, its headline first."""
-        return iter(self._lines.values())
-
-    def add(self, subject: _Subject, cause: str, details: Iterable[str]) -> None:
-        """Warn that ``cause``, such as "a delay at shop.py:7", has made the test fail."""
-        self._lines[subject] = [f"warns with {cause}", *details]
+            _, ending = self._reasons[example]
+            if ending:
+                yield f"    that trial, which proves no bug, ends {ending}"
+        if failed := self._counts[Verdict.FAILS]:
+            yield f"{failed} led to a warning, or were accepted"
+        if void := self._counts[Verdict.VOID]:
+            yield f"{void} showed nothing, because the test ended too early"
 
 
 class AcceptedNames:
@@ -140,15 +110,12 @@ class AcceptedNames:
         self._left_out = dict.fromkeys(names, 0)
         self._lost_replies = Counter[str]()
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._left_out
-
     def __iter__(self) -> Iterator[str]:
         return iter(self._left_out)
 
     def first_of(self, names: Iterable[str]) -> str | None:
         """Return the first of ``names`` that is accepted."""
-        return next((name for name in names if name in self), None)
+        return next((name for name in names if name in self._left_out), None)
 
     def count(self, name: str, faults: Sequence[PointFault]) -> None:
         """Count a trial for each of ``faults`` as left out by ``name``."""

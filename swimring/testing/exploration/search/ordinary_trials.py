@@ -15,10 +15,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from .fallbacks import Fallbacks
-from .faults import FAILED_OR_LATE
-from .findings import Finding, Tally, Warnings
+from .faults import FAILED_OR_LATE, Kind
+from .findings import Finding, Tally
 from .judge import Judge
 from .kinds import KINDS
+from .kinds.passages import catches_errors
 from .reports import report_on
 from .runs import Trial
 from .symptoms import signature_of
@@ -46,7 +47,7 @@ class OrdinaryTrials:
     def __init__(self, run_trial: RunTrial, script: Script, agenda: Agenda, accepted: AcceptedNames) -> None:
         """Keep ``agenda``, the queue of trials, up to date: add follow-ups, and drop needless or ``accepted`` ones."""
         self.tally = Tally()
-        self.warnings = Warnings["Site | str"]()
+        self.warnings: dict[Site | str, list[str]] = {}
         self._run_trial = run_trial
         self._script = script
         self._agenda = agenda
@@ -91,8 +92,10 @@ class OrdinaryTrials:
     def warn(self, finding: Finding) -> None:
         """Keep ``finding`` as a warning, and drop the trials that would give the same one."""
         subject = signature_of(finding.run) if finding.site is None else finding.site
-        self.warnings.add(subject, finding.run.description, finding.report)
-        self._drop_failed_calls(lambda site: site == finding.site)
+        self.warnings[subject] = finding.as_warning()
+        # After a delay, the refusal of a call whose error nothing catches may yet fail the test.
+        is_delay = finding.run.fault.kind is Kind.DELAY
+        self._drop_failed_calls(lambda site: site == finding.site and (catches_errors(site) or not is_delay))
 
     def _finding(self, failure: Judgement, site: Site | None, names_to_accept: Sequence[str] = ()) -> Finding:
         report = report_on(failure, self._run_trial, self._script, names_to_accept)

@@ -4,11 +4,12 @@ The partner is a later step, a copy of the held one, or the last write before a 
 test waits only briefly after the overlap, is judged first, and a full one only if that fails.
 
 A slow overlap holds its step until work in the background has run. If it fails, it is repeated without the partner,
-as is the overlap of a stream.
+as is the overlap of a stream or of two followers.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from swimring._internal.error_codes import is_deadlock
@@ -57,10 +58,11 @@ class OverlapJudge:
         if self._both_hang(quick.run):  # the time for a recovery never began, so the full run would be the same
             return quick
         full = self._judge_once(overlap, unexplained)
-        may_fail_by_delay = overlap.faults[0].is_slow or self._steps_of(overlap).first.method == "open"
+        is_stream = self._steps_of(overlap).first.method == "open"
+        may_fail_by_delay = overlap.faults[0].is_slow or is_stream or overlap.postponed is not None
         if full.verdict is Verdict.FAILS and may_fail_by_delay:
             # Many sound programs count on a call to end within seconds. That is no race of two calls.
-            only_held = self._run_trial(overlap.without_partner())
+            only_held = self._run_trial(replace(overlap, sends_partner=False))
             if only_held.errors:
                 return judge_run(full.run, Evidence.WAITS_ALONE_FAIL)
         return full
@@ -68,7 +70,7 @@ class OverlapJudge:
     def _judge_once(self, overlap: Trial, unexplained: list[Outcome]) -> Judgement:
         """Return the verdict on one run. ``unexplained`` collects the outcomes that no serial order has matched."""
         run = self._run_trial(overlap)
-        if overlap.postponed is not None:
+        if overlap.postponed is not None and self._steps_of(overlap).first.method == "open":
             return self._judge_items(run)
         if self._both_hang(run) and not self._hangs_in_reverse(overlap):  # case: opposite locks
             return judge_run(run, Evidence.BOTH_STEPS_HANG)
@@ -123,11 +125,6 @@ class OverlapJudge:
             return Evidence.MISPLACED_ITEMS
         if not orders.match_all_but_busy(outcome):
             return _excuse_of_work(orders, prompted, outcome) if isinstance(orders, OrdersOfWork) else None
-        # A stream rightly has values of the partner, and the step that waits for work those of any job.
-        are_plain_calls = first.method != "open" and not isinstance(orders, OrdersOfWork)
-        if are_plain_calls and orders.show_mixed_answers(outcome):
-            # One step has got a value of the other. An ordinary trial tolerates that, and an extra one fails.
-            return Evidence.MIXED_ANSWERS if run.trial.policy.tolerates_symptoms else None
         if orders.lack_an_error(outcome, prompted.answers):
             return Evidence.UNDECLARED_ERROR
         return Evidence.SERIAL_BUT_FOR_REFUSAL

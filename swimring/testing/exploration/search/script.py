@@ -45,6 +45,8 @@ class Action(StrEnum):
     """It awaits a call. That call has the points `CALL` and `REPLY` besides."""
     AWAIT = "await"
     """It awaits anything else."""
+    TURN = "turn"
+    """It is about to ask for the turn of its key, by ``own.turn()``."""
     EXIT = "exit"
     """A task that has waited leaves the user's code."""
     SAVE = "save"
@@ -111,6 +113,8 @@ class Step:
     """How many streams the test has opened so far."""
     commits: bool = False
     """Whether the database saves a key while the test waits for it."""
+    may_follow: bool = False
+    """Whether the source of its handler uses ``own.changes()``, so that it may wait for another call's write."""
     answer: CallResult | None = None
     """For a stream, its items; None unless the test has read them all, with no other step in between."""
     answered_at: float = 0.0
@@ -167,6 +171,8 @@ class Site:
     caller: Caller = Caller.SERVICE
     asks_for_lock: bool = False
     """Whether it is the call with which the user's code begins to take a lock of `Locks`."""
+    is_sent: bool = False
+    """Whether swimring makes the call for an ``own.send``."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -226,6 +232,8 @@ class Script:
     calls: list[LoggedCall] = field(default_factory=list)
     failed_calls: list[tuple[Site, type[BaseException]]] = field(default_factory=list)
     """The calls between services that have failed, each with the class of its error."""
+    failed_work: dict[str, float] = field(default_factory=dict)
+    """The errors of work in the background, each with the time of its last repetition; infinite if it is stuck."""
     ended: float = math.inf
     """The virtual time at which the test has ended."""
     background_until: float = 0.0
@@ -269,6 +277,11 @@ class Script:
     def step(self, number: int) -> Step:
         """Return the call of the test with that ``number``."""
         return [*self.steps.values()][number - 1]
+
+    def request_of(self, step: Step) -> Passage | None:
+        """Return the passage at which the test sends ``step``."""
+        of_test = (passage for passage in self.passages.values() if passage.site.caller is Caller.TEST)
+        return next((passage for passage in of_test if passage.step is step and passage.action is Action.CALL), None)
 
     def passage_of(self, fault: PointFault) -> Passage:
         """Return the passage at which ``fault`` begins."""

@@ -5,6 +5,7 @@ A plain test expects the order in which it is written, so it can fail in an over
     ada and bob ask for the last seat   ->   bob gets it     sound: that is the order bob, ada
                                         ->   bob is "busy"   undecided: the rest is as if bob had not called
                                         ->   both get it     a bug: no order gives that
+    bob reads a page that ada edits     ->   (1, "text 2")   a bug: it has the shape of the serial answers
 
 The standard name is linearizability. The program itself serves as its sequential model, as in Line-Up.
 
@@ -21,9 +22,11 @@ run, which makes the same calls a little later and with other random numbers: wh
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from .answers import COMMON_VALUES, leaves, plain, rows_in, unordered
+from .answers import COMMON_VALUES, leaves, plain, rows_in, shape, unordered
+from .script import NO_ANSWER
 from .symptoms import failing_line, is_undeclared
 
 if TYPE_CHECKING:
@@ -77,6 +80,7 @@ class SerialOrders:
         """
         self._run_trial = run_trial
         self._steps = script.steps.values()
+        self._calls = script.calls
         self._trial = overlap.prompted(script)
         self._pair = pair
         self._ids = pair.ids
@@ -139,25 +143,38 @@ class SerialOrders:
         counts = {rows.count(row) for row in common if row not in unstable}
         return 0 in counts or len(counts) > 1  # a follower repeats all rows alike, with each state that it sends
 
-    def show_mixed_answers(self, found: Outcome) -> bool:
-        """Return whether one call has got a value that, in either order, only the other gets.
+    def _may_be_busy(self, own: Hashable, found: Outcome) -> bool:
+        """Return whether the answer of ``own``, which no order gives, may be a refusal or show a call half done.
 
-        If bob's answer has the name "ada", the two calls probably share a variable. That is no "busy".
+        A refusal says something new, such as "busy", None or 0. An answer that has only the words of the serial ones
+        is torn, or belongs to the other call. So is a negative number, which is rather an overdraft than a refusal.
         """
-        usual = {}
-        for step_id in self._ids.values():
-            answers = [self._outcome(order).get(step_id) for order in self._orders]
-            usual[step_id] = leaves(*answers)
-        for step_id, other in itertools.permutations(usual):
-            only_of_other = usual[other] - usual[step_id] - COMMON_VALUES
-            if leaves(found.get(step_id)) & only_of_other:
-                return True
-        return False
+        is_held = own == self._ids["first"]
+        step = self._pair.first if is_held else self._pair.partner
+        other = self._ids["partner" if is_held else "first"]
+        outcomes = [self._outcome(order) for order in self._orders]
+        usual = shape(*(outcome[own] for outcome in outcomes if own in outcome))
+        usual |= shape(*(outcome.get(other) for outcome in outcomes)) - COMMON_VALUES
+        words = shape(found[own])
+        if not words or not words <= {*usual, "-#"} or step.method == "open":
+            return True
+        targets = {(call.handler[0], call.key) for call in self._calls if call.step == step.number} - {step.target}
+        if len(targets) > 1:  # nothing isolates the calls of several keys
+            return True
+        # A partner may rightly see the held call half done, unless that breaks what the test asserts for any order.
+        return not is_held and not self.pass_test(orders=2)
+
+    def pass_test(self, *, orders: int) -> bool:
+        """Return whether the test accepts the program's true answers in each of the first so many ``orders``."""
+        unprompted = replace(self._trial, is_prompted=False)
+        return not any(self._run_trial(unprompted.in_order(order)).errors for order in self._orders[:orders])
 
     def _busy_in(self, found: Outcome) -> set[Hashable]:
         """Return those of the two calls whose answers no order gives, and the other such calls of their keys."""
         unexplained = self._unexplained(found)
-        busy = unexplained & set(self._ids.values())
+        busy = {
+            step_id for step_id in self._ids.values() if step_id in unexplained and self._may_be_busy(step_id, found)
+        }
         first = self._pair.first
         partner = self._pair.partner
         # A step's target is its service and key. That key may store that answer, as a purchase does that is marked
@@ -209,4 +226,6 @@ class SerialOrders:
             run = self._run_trial(self._trial.in_order(order))
             self._outcomes[order] = outcome_of(run)
             self._records[order] = run.record
+            if run.hang and not order.is_of_work:  # a step that waits for ever here explains no answer
+                self._outcomes[order] = dict.fromkeys(self._ids.values(), NO_ANSWER) | self._outcomes[order]
         return self._outcomes[order]

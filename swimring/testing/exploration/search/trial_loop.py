@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import pytest
 
+from .agenda import Family
 from .extra_trials import ExtraTrials
 from .faults import is_extra
 from .findings import AcceptedNames, Finding
@@ -114,7 +115,7 @@ class Search:
             # An ordinary trial has broken a global. Extra trials would show nothing, and pytest's own run will fail.
             return None
         try:
-            self._try_all(with_extra=True)  # only extra trials are left, and they only warn
+            return self._try_all(with_extra=True)  # only extra trials are left
         except RunTimedOut as error:
             self._extra.warn_of_timeout(error)
         return None
@@ -190,19 +191,19 @@ class Search:
     def progress(self) -> str:
         """Return how far the search has come."""
         most = min(self._most_trials, self.ordinary_tried + self._agenda.ordinary_left())
-        if self.extra_tried:
-            return f"{self.ordinary_tried} of {most} faults tried, and {self.extra_tried} extra"
+        if extra := self._extra.tally.tried:
+            return f"{self.ordinary_tried} of {most} faults tried, and {extra} extra"
         return f"{self.ordinary_tried} of {most} faults tried"
 
     def summary(self) -> Iterator[str]:
         """Yield the counts, and then what the search leaves open."""
         tally = self._ordinary.tally
-        counted = tally.survived + len(self._ordinary.warnings) + len(tally.undecided)
-        yield f"{tally.survived} of {counted} faults survived"
-        if self._agenda:
-            families = ", ".join(f"{family} {count}" for family, count in self._agenda.left().items())
-            yield f"{len(self._agenda)} more were left: raise --swimring-explore-faults ({families})"
-        yield from tally.undecided_lines()
+        yield f"{tally.survived} of {tally.tried} faults survived"
+        yield from tally.other_lines()
+        if left := self._agenda.left():
+            families = ", ".join(f"{family} {count}" for family, count in left.items())
+            advice = ": raise --swimring-explore-faults" if left.keys() - {Family.SECOND_FAULTS.label} else ""
+            yield f"{len(self._agenda)} more were left{advice} ({families})"
         yield from self._extra.summary()
         for text in blind_spots(self._script):
             yield f"not tried: {text}"
@@ -213,4 +214,4 @@ class Search:
 
     def warnings(self) -> list[list[str]]:
         """Return the lines of each warning, its headline first."""
-        return [*self._ordinary.warnings, *self._extra.warnings]
+        return [*self._ordinary.warnings.values(), *self._extra.warnings.values()]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from swimring.testing.exploration.search.agenda import Agenda
 from swimring.testing.exploration.search.faults import Kind
 
-from .calls import Abandon, Break, Cancel, Clog, Delay, Lose, Mute, Outage, Refuse
+from .calls import Abandon, Break, Cancel, Clog, Defer, Delay, Lose, Mute, Outage, Refuse
 from .clocks import Skew
 from .hosts import Blackout, Crash, Drain, Freeze, Partition, Pause, Roll, Stall
 from .overlaps import Overlap
@@ -35,7 +35,7 @@ __all__ = ["KINDS", "agenda_for", "candidates_of"]
 
 _IN_ORDER: Final[tuple[TrialKind, ...]] = (
     *(Crash(), Partition(), Pause(), Freeze(), Drain(), Stall(), Blackout(), Roll()),
-    *(Delay(), Refuse(), Outage(), Lose(), Break(), Mute(), Clog(), Cancel(), Abandon(), Skew(), Overlap()),
+    *(Delay(), Defer(), Refuse(), Outage(), Lose(), Break(), Mute(), Clog(), Cancel(), Abandon(), Skew(), Overlap()),
 )
 """Of two trials in one queue that are equally likely and begin at one point, the earlier kind goes first."""
 KINDS: Final = {trial_kind.kind: trial_kind for trial_kind in _IN_ORDER}

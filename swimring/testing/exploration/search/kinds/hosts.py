@@ -45,6 +45,8 @@ class _HostFault(TrialKind):
         Other kinds get none. No ``except`` block can finish its compensation for a failed call if its node crashes.
         """
         first = judgement.run.fault
+        if first.until:
+            return
         for passage in judgement.run.record.passages.values():
             if passage.point in script.passed or not _can_hit_host(passage):
                 continue
@@ -69,6 +71,12 @@ class Crash(_HostFault):
         yield from super().trials_at(passage, script)
         if passage.action is Action.SAVE:
             yield self._trial(passage, Tier.LIKELY, family=Family.CRASHES_BEFORE_COMMITS)
+        # Work in the background has had its effects, and a newer write of its key comes before the retry.
+        step = passage.step
+        if step and passage.action is Action.EXIT and passage.test_waits is Waiting.FOR_BACKGROUND:
+            writes = [later for later in script.following(step) if later.has_effect and not script.only_waits(later)]
+            if writes and writes[0].subject == step.subject and passage.number == 1:
+                yield self._trial(passage, Tier.LIKELY, until=writes[0].number)
 
     def follow_up(self, judgement: Judgement, script: Script, agenda: Agenda) -> None:
         run = judgement.run

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Final
 
 from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from swimring.testing.exploration.search.runs import Run
     from swimring.testing.exploration.search.script import Passage, Script, Step
 
-_CAN_BE_HELD: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.CALL, Action.REPLY})
+_CAN_BE_HELD: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.TURN, Action.CALL, Action.REPLY})
 _MOST_PAGES: Final = 4
 """How often a stream is held at one point. A call may matter only once the stream is past the item that it changes."""
 
@@ -40,7 +40,7 @@ class Overlap(TrialKind):
         of_work = {overlap: tier for tier, overlap in _races_of_work(script)}
         for overlap, tier in of_work.items():
             yield Candidate(Family.SLOW_OVERLAPS, tier, (overlap,))
-        for tier, overlap in races_of_streams(script):
+        for tier, overlap in *_races_of_followers(script), *races_of_streams(script):
             yield Candidate(Family.OVERLAPS, tier, (overlap,))
         for tier, overlap in _races(script):
             yield Candidate(Family.OVERLAPS, tier, (overlap,))
@@ -59,7 +59,8 @@ class Overlap(TrialKind):
         if held is None:
             return
         if postponed := failed.trial.postponed:
-            yield f"{held.label} waits there, and only then is the earlier call {postponed.label} sent"
+            waits = "waits there" if failed.passage.stream else "and a second such call wait"
+            yield f"{held.label} {waits}, and only then is the earlier call {postponed.label} sent"
             return
         is_copy = failed.fault.partner == held.number
         partner = "the same call again" if is_copy else script.step(failed.fault.partner).label
@@ -109,6 +110,16 @@ def _races(script: Script) -> Iterator[tuple[Tier, PointFault]]:
             else:
                 tier = Tier.LIKELY
             yield tier, PointFault(Kind.OVERLAP, passage.point, passage.number, partner=partner.number)
+
+
+def _races_of_followers(script: Script) -> Iterator[tuple[Tier, PointFault]]:
+    """Yield each step that may wait for the write before it, with a second such call. That write is postponed."""
+    for write, step in pairwise(script.steps.values()):
+        is_enabled = write.is_sequential and write.has_effect and write.handler != step.handler
+        request = script.request_of(step) if step.may_follow and step.has_effect and step.is_sequential else None
+        if request and request.number == 1 and is_enabled and not step.needs_answer_of(write):
+            partner = next((later for later in script.following(step) if later.handler == step.handler), step)
+            yield Tier.LIKELY, PointFault(Kind.OVERLAP, request.point, request.number, partner=partner.number)
 
 
 def _races_of_work(script: Script) -> Iterator[tuple[Tier, PointFault]]:

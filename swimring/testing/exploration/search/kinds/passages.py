@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 MOST_PASSAGES: Final = 2
 """A point gets faults the first and the second time that it is passed. A loop would otherwise take the budget."""
 CLOCK_READS: Final = frozenset({Action.CLOCK, Action.STAMP})
-_RANKED_APART: Final = frozenset({Action.SAVE, Action.OPENING, *CLOCK_READS})
-"""The places at which no ordinary trial begins. Their passages must not change the ranks of their neighbours."""
+_RANKED_APART: Final = frozenset({Action.SAVE, Action.OPENING, Action.TURN, *CLOCK_READS})
+"""The places at which no ranked ordinary trial begins. Their passages must not change the ranks of their neighbours."""
 _BEFORE_COMMIT: Final = 0
 _USUAL_RANK: Final = 2
 _RANKS: Final = {Action.SLEEP: 1, Action.SOCKET: 3, Action.AWAIT: 3, Action.EXIT: 4, Action.ANSWER: 4}
@@ -56,7 +56,7 @@ def ranked_passages(script: Script) -> Iterator[tuple[Passage, Tier]]:
         is_in_read = passage.step in reads and passage.test_waits is Waiting.FOR_STEP
         if passage.action in CLOCK_READS:  # a step that only reads can still compare a stored time with its own clock
             yield passage, Tier.LIKELY if is_new else Tier.POSSIBLE
-        elif is_in_read or passage.site.caller is Caller.SWIMRING:
+        elif is_in_read or (passage.site.caller is Caller.SWIMRING and not passage.site.is_sent):
             yield passage, Tier.UNLIKELY
         elif is_new:
             yield passage, Tier.LIKELY
