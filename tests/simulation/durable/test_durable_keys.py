@@ -196,8 +196,12 @@ def test_a_failed_save_that_counts_as_a_refusal_is_found(monkeypatch):
         except OwnershipLost as error:
             raise Overloaded(error.reason) from None
 
+    async def confirm_each(*_arguments, **_options):  # or the confirmation of the error would find the loss
+        await trio.lowlevel.checkpoint()
+
     keep = DurableBackend.commit
     monkeypatch.setattr(DurableBackend, "commit", keep_or_refuse)
+    monkeypatch.setattr(DurableBackend, "confirm_answer", confirm_each)
     monkeypatch.setattr(DurableBackend, "_on_result", lambda *_: None)  # as after a refusal, the key stays open
     (error,) = simulate(lose_the_answers_of_a_save)
     assert isinstance(error, Overloaded)
