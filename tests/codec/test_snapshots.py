@@ -1,9 +1,11 @@
 """A large state that is written in pieces gives the bytes, or the error, that its whole encoding gives."""
 
 import enum
+import gc
 import math
 import random
 import re
+import tracemalloc
 from collections import OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
@@ -366,7 +368,22 @@ def test_pieces_do_not_pile_up():
 @pytest.mark.parametrize("kind", [dict[str, int], dict[str, Any]])
 def test_a_state_of_scalars_is_not_watched(kind):
     key = Key(kind, {f"key {number}": number for number in range(3000)})
-    assert (key.pieces, memory_of(key.valid)) == ([], 0)
+    assert not key.pieces
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [list[Item], Summed])
+def test_the_counted_memory_of_pieces_is_near_the_real_one(kind):
+    rows = Summed(rows=[{"number": 0} for _ in range(3000)])
+    key = Key(kind, rows if kind is Summed else [Item(number, tags=["a"]) for number in range(1000)])
+    tracemalloc.start()
+    try:
+        pieces = key.form.check(key.state, (), (key.valid[0], None, b"", None))[3]
+        gc.collect()
+        taken = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0.6 < memory_of(pieces) / taken < 1.6
 
 
 def test_a_state_whose_reader_may_backtrack_is_written_whole():

@@ -9,6 +9,7 @@ from decimal import Decimal
 from functools import cached_property, partial
 from typing import Annotated, Any, Final, Generic, Literal, NewType, TypedDict, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import attrs
 import pydantic
@@ -16,8 +17,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring import ConfigError, upgrade
-from swimring.codec import encode
+from swimring import ConfigError, Service, upgrade
+from swimring.codec import decode, encode
 from swimring.identity import MAX_KEY_BYTES
 from swimring.service.keys.queries import VIEW, Indexes
 from swimring.service.keys.state_form import StateForm
@@ -354,11 +355,55 @@ def test_the_claim_that_an_upgrade_keeps_the_indexes_is_tried_on_a_stored_state(
     assert ([f"its change of {changed} " in one for one in problems], warnings) == ([True] * bool(changed), [])
 
 
-def test_entries_of_plain_fields_are_reused_only_while_those_fields_have_the_same_bytes():
-    indexes = Indexes(["first"], Pair, ..., setting="find_by")
-    states = [encode({"first": first, "second": second}) for first in (1, 1.0, True, 2) for second in "ab"]
-    assert len(set(map(indexes.deciding_part, states))) == 8
-    indexes.declare_plain_fields()
-    assert len(set(map(indexes.deciding_part, states))) == 4
-    for other in (b"", encode(None), encode({"second": 1})):
-        assert indexes.deciding_part(other) == other
+class Shade(enum.Enum):
+    DARK = 1
+
+
+def indexed_part(kind, state, name):
+    """Return the part of a state that a save indexes, after checking that it gives the entries of the whole."""
+    owned = Service("halls").own_keys(kind, durable=True, auto_create=False, find_by=[name])
+    raw, _, part, _ = owned.form.check(state, ())
+    if part:
+        assert owned.indexes.entries(decode(part), b"key") == owned.indexes.entries(owned.form.load(raw), b"key")
+    return part
+
+
+@pytest.mark.parametrize("is_model", [False, True])
+@pytest.mark.parametrize(
+    ("hint", "value", "has_part"),
+    [
+        (str | None, None, True),
+        (float, 3, True),
+        (int | bool, True, True),
+        (Decimal, Decimal("-0.00"), True),
+        (Shade, Shade.DARK, True),
+        (date, date(2026, 3, 2), True),
+        (datetime, datetime(2026, 7, 1, tzinfo=ZoneInfo("Asia/Tokyo")), True),
+        (UUID, UUID(int=5), True),
+        (Any, b"bytes", True),
+        (time, time(9), False),
+        (timedelta, timedelta(1), False),
+    ],
+)
+def test_the_indexed_fields_alone_give_the_entries_of_the_whole_state(hint, value, has_part, is_model):
+    kind = pydantic.create_model("Hall", value=(hint, ...)) if is_model else make_dataclass("Hall", [("value", hint)])
+    assert bool(indexed_part(kind, kind(value=value), "value")) == has_part
+
+
+def test_a_constructor_needs_no_load_for_an_index_but_a_property_does():
+    @dataclass
+    class Hall:
+        seats: list[int]
+        free: int = 0
+
+        def __post_init__(self):
+            self.free = len(self.seats)
+
+        @property
+        def size(self):
+            return len(self.seats)
+
+    hall = Hall([1, 2])
+    hall.seats.pop()
+    assert decode(indexed_part(Hall, hall, "free")) == {"free": 2}
+    assert not indexed_part(Hall, hall, "size")

@@ -7,7 +7,7 @@ Three things share the *bound*, which is the option ``state_memory``:
 
     copies         the encoded states that this node stores, as their owner or as a replica
     first states   the encoded states of keys that were closed early before they had stored anything
-    open keys      what this file estimates
+    open keys      what this file estimates, with the pieces and snapshots of large states
 
 `OpenMemory.room` is what the copies leave for the other two, and `OpenMemory.capacity` what is left for the open keys.
 """
@@ -78,6 +78,7 @@ class _Share:
         self._encodings = 3 if is_durable else 1
         self.keys = 0
         self._encoded = 0
+        self._pieces = 0
         self._ratio = 1.0
         self._changes = 0
         self._sampled_encoded = 0.0
@@ -92,12 +93,13 @@ class _Share:
             self._sampled_decoded = self._sampled_decoded * _DECAY + decoded_size(state)
             self._ratio = min(self._sampled_decoded / self._sampled_encoded, _MAX_RATIO)
 
-    def add(self, keys: int, encoded: int) -> int:
-        """Count further keys and encoded bytes, or fewer; return the growth of `size`."""
+    def add(self, keys: int, encoded: int, pieces: int = 0) -> int:
+        """Count further keys, encoded bytes and bytes of pieces, or fewer; return the growth of `size`."""
         self.keys += keys
         self._encoded += encoded
+        self._pieces += pieces
         before = self.size
-        self.size = self.keys * OPEN_KEY_BYTES + int(self._encoded * (self._encodings + self._ratio))
+        self.size = self.keys * OPEN_KEY_BYTES + int(self._encoded * (self._encodings + self._ratio)) + self._pieces
         return self.size - before
 
 
@@ -159,6 +161,10 @@ class OpenMemory:
         if after:
             share.sample(state, after)
         self.size += share.add(0, after - before)
+
+    def add_pieces(self, owned: OwnedKeys[Any], growth: int) -> None:
+        """Count a change of the memory that the pieces of a large state take."""
+        self.size += self._shares[owned].add(0, 0, growth)
 
     def remove_key(self, owned: OwnedKeys[Any], encoded: int) -> None:
         """Stop counting a key whose state was last counted with this encoded size."""

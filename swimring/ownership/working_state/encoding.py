@@ -35,8 +35,16 @@ def decode_state(owned: OwnedKeys[Any], raw: bytes) -> tuple[Any, UnknownFields]
         return Unreadable(raw=raw, reason=str(error)), ()
 
 
-def open_state(owned: OwnedKeys[Any], raw: bytes) -> tuple[Any, UnknownFields, ValidState | None]:
-    """As `decode_state`, but also return the state as this program encodes it, if its checks have needed that."""
+def open_state(
+    owned: OwnedKeys[Any], raw: bytes, last: ValidState | None = None
+) -> tuple[Any, UnknownFields, ValidState | None]:
+    """As `decode_state`, but also return the state as this program encodes it, if its checks have needed that.
+
+    A rollback to the ``last`` valid state needs no checks.
+    """
+    if last is not None and last[0] == raw:
+        with suppress(Exception):  # a constructor may refuse it by now
+            return *owned.form.reload(last), last
     if owned.form.has_checks:
         with suppress(Exception):  # it cannot be read, or not be written again
             return owned.form.open(raw)

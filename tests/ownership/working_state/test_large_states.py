@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 import pytest
+import trio
 
 from swimring import Request, Service
 from swimring.codec.snapshots.snapshot import Snapshot
@@ -67,3 +68,18 @@ def test_a_simulation_fails_if_a_snapshot_misses_a_change(monkeypatch):
     failure = pytest.RaisesExc(AssertionError, match="a change of a large state was missed")
     with pytest.RaisesGroup(failure, flatten_subgroups=True, allow_unwrapped=True):
         run_simulation(scenario, seed=0)
+
+
+@pytest.mark.slow
+async def test_the_memory_of_open_keys_counts_the_pieces_of_a_state(cluster):
+    (started,) = await cluster.start(1, app)
+
+    def counted():
+        return started.node.ownership_statistics().storage.open_bytes
+
+    await started.node.call(hold, "hall", "ada", [])
+    unchanged = counted()
+    await started.node.call(hold, "hall", "ada", [1])
+    assert 30_000 < counted() - unchanged < 100_000
+    await trio.sleep(400)
+    assert counted() == 0
