@@ -38,8 +38,8 @@ class Controls(SerialOrders):
     def __init__(self, run_trial: RunTrial, script: Script, trial: Trial, pair: Serial) -> None:
         """Give these runs the gap of ``trial``, in which a session or a cart may rightly expire."""
         super().__init__(run_trial, script, replace(trial, recovers_within=0.0), pair, hold=0)
-        orders = ("partner", "again"), ("first", "partner", "again")
-        self._orders = [pair._replace(order=order, gap=trial.gap) for order in orders]
+        never_sent = pair._replace(order=("partner", "again"), gap=trial.gap)
+        self._orders = [never_sent, never_sent._replace(order=("first", "partner", "again"))]
 
     def explain_partner(self, run: Run) -> bool:
         """Return whether the partner has got the answer that it gets in one of the controls."""

@@ -102,8 +102,7 @@ class OrdinaryTrials:
         return Finding(failure.run, report, severity_of(failure, site), site)
 
     def _leave_out(self, name: str) -> None:
-        dropped = self._drop_failed_calls(lambda site: name in site.names)
-        self._accepted.count(name, dropped)
+        self._accepted.count(name, self._drop_failed_calls(lambda site: name in site.names))
 
     def _drop_failed_calls(self, is_wanted: Callable[[Site], bool]) -> list[PointFault]:
         """Drop the trials that fail or delay a call at some sites, and return their faults. Crashes there stay."""
