@@ -33,8 +33,6 @@ from swimring import Request, Service, asgi, open_node
 from swimring.asgi.server.web_server import open_web_server
 from swimring.client import connect
 
-CALLS = 3
-"""The calls of one round."""
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 
 # --------------------------------------------------------------------------------------------------------- the states
@@ -276,6 +274,8 @@ class Shape(NamedTuple):
     most: dict[str, float]
     """Its operations, each with the share of the time of 0.16 that it is to take at most."""
     find_by: tuple[str, ...] = ("owner",)
+    calls: int = 3
+    """Those of one round. A state that changes entirely tries pieces again in one of 17."""
 
 
 PLAIN = {"write": 0.3, "once": 0.3, "followed": 0.5, "refused": 0.8}
@@ -295,10 +295,10 @@ SHAPES = {
     "checked-orders": Shape(
         CheckedBook, lambda: CheckedBook(owner="ada", orders=orders(CheckedOrder)), add_one, CHECKED
     ),
-    "all-seats": Shape(Concert, new_concert, hold_all, ENTIRELY, ()),
-    "all-orders": Shape(Book, lambda: Book(owner="ada", orders=orders(Order)), add_to_all, ENTIRELY, ()),
-    "all-lines": Shape(list[Line], list, renew_lines, ENTIRELY, ()),
-    "all-rows": Shape(list[list[float]], list, renew_rows, ENTIRELY, ()),
+    "all-seats": Shape(Concert, new_concert, hold_all, ENTIRELY, (), 17),
+    "all-orders": Shape(Book, lambda: Book(owner="ada", orders=orders(Order)), add_to_all, ENTIRELY, (), 17),
+    "all-lines": Shape(list[Line], list, renew_lines, ENTIRELY, (), 17),
+    "all-rows": Shape(list[list[float]], list, renew_rows, ENTIRELY, (), 17),
     "board": Shape(Board, new_board, rename, WAYS),
     "ledger": Shape(Ledger, lambda: Ledger("ada", [*map(entry, range(2000))]), book_entry, WAYS),
     "warehouse": Shape(Warehouse, new_warehouse, restock, WAYS),
@@ -367,18 +367,19 @@ async def mean_seconds(program: Program, operation: str, node, client, web: http
         if changes is not None:
             await anext(changes)
 
-    for _ in range(2):
+    for _ in range(3):
         await node.call(program.write, "key")
     async with AsyncExitStack() as stack:
         changes = None
         if operation == "followed":
             changes = await stack.enter_async_context(node.open(program.follow, "key"))
             await anext(changes)
+        calls = SHAPES[program.name].calls
         gc.freeze()  # or a full collection would strike at random
         began = time.process_time()
-        for _ in range(CALLS):
+        for _ in range(calls):
             await call()
-        return (time.process_time() - began) / CALLS
+        return (time.process_time() - began) / calls
 
 
 async def serve(folder: str) -> None:

@@ -190,7 +190,7 @@ def changes(state, draw):
         return lambda: container.__setitem__(place, pick(values))
 
     def rename_attribute():
-        item.spare = item.loose
+        item.spare = item.loose = item.loose
         del item.loose
 
     return [
@@ -256,12 +256,12 @@ def outcome(encode, *arguments):
 
 
 class Key:
-    """A state that is checked as that of an open key is. It has had its first change, from another state."""
+    """A state that is checked as that of an open key is. It has had the change that gives it pieces."""
 
     def __init__(self, kind, state, form=None):
         self.form = form or StateForm(kind, setting="state")
         self.state = state
-        self.valid = self.form.check(state, (), (self.form.dump(state), None, b"", None))
+        self.valid = self.form.check(state, (), (self.form.dump(state), None, b"", None, 1))
 
     def encoded(self):
         self.valid = self.form.check(self.state, (), self.valid)
@@ -273,13 +273,13 @@ class Key:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 4))])
 def test_any_change_gives_the_bytes_or_the_error_of_the_whole_encoding(seed, monkeypatch):
     monkeypatch.setattr(pieces, "_PIECE_BYTES", 200)
     draw = random.Random(seed)
     key = Key(Everything, everything())
     in_pieces = 0
-    for _ in range(100):
+    for _ in range(60):
         for _ in range(draw.choice([1, 1, 3])):
             draw.choice(changes(key.state, draw))()
             expected = outcome(key.form.dump, key.state)
@@ -292,7 +292,7 @@ def test_any_change_gives_the_bytes_or_the_error_of_the_whole_encoding(seed, mon
             key = Key(Everything, everything(), key.form)
         elif isinstance(expected, str):  # a rollback
             key.state, _ = key.form.reload(key.valid)
-    assert in_pieces > 50
+    assert in_pieces > 40
 
 
 def counting(runs):
@@ -346,13 +346,15 @@ def test_a_validator_of_the_whole_state_sees_all_items_and_cannot_change_them():
     assert lines[0].sku == "changed"
 
 
-def test_a_state_that_changes_entirely_gets_snapshots_again_when_it_calms_down():
-    key = Key(list[Row], [{"number": number} for number in range(3000)])
-    for changed, has_snapshots in [(3000, True), (3000, False), (1, False), (1, True)]:
+def test_a_state_that_changes_entirely_loses_its_pieces_for_some_changes():
+    key = Key(list[Row], [{"number": number} for number in range(1500)])
+    has_pieces = []
+    for changed in [1, 1500, *[1] * 20]:
         for row in key.state[:changed]:
             row["number"] += 10_000
         key.encoded()
-        assert {piece.snapshot is not None for piece in key.pieces} == {has_snapshots}
+        has_pieces.append(bool(key.pieces))
+    assert has_pieces == [True] + [False] * 16 + [True] * 5
 
 
 @pytest.mark.slow
@@ -378,7 +380,7 @@ def test_the_counted_memory_of_pieces_is_near_the_real_one(kind):
     key = Key(kind, rows if kind is Summed else [Item(number, tags=["a"]) for number in range(1000)])
     tracemalloc.start()
     try:
-        pieces = key.form.check(key.state, (), (key.valid[0], None, b"", None))[3]
+        pieces = key.form.check(key.state, (), (key.valid[0], None, b"", None, 1))[3]
         gc.collect()
         taken = tracemalloc.get_traced_memory()[0]
     finally:

@@ -362,7 +362,7 @@ class Shade(enum.Enum):
 def indexed_part(kind, state, name):
     """Return the part of a state that a save indexes, after checking that it gives the entries of the whole."""
     owned = Service("halls").own_keys(kind, durable=True, auto_create=False, find_by=[name])
-    raw, _, part, _ = owned.form.check(state, ())
+    raw, _, part, *_ = owned.form.check(state, ())
     if part:
         assert owned.indexes.entries(decode(part), b"key") == owned.indexes.entries(owned.form.load(raw), b"key")
     return part

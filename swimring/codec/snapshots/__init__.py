@@ -19,5 +19,6 @@ Case by case:
     an item is inserted or removed       the other pieces are found at their new places
     a rollback has replaced all items    each piece is converted, and keeps its CBOR if its fingerprint is the same
     an item of an unknown type           its piece has no snapshot, and so the same holds at each look
+    nearly all pieces change at once     they are dropped, and the state is encoded whole for some changes
     a container of scalars               it has no pieces: to compare its items would take as long as to convert them
 """

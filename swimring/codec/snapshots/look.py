@@ -27,6 +27,8 @@ The number only says where to search. So a container that replaces another one k
 _SECRET: Final = os.urandom(16)
 _DIGEST_BYTES: Final = 32
 _MARK: Final = encode(_SECRET + bytes(_DIGEST_BYTES))[:-_DIGEST_BYTES]
+_MOST_CHANGED: Final = 0.75
+"""If a greater share of the pieces changes at once, their snapshots cost more than they save."""
 
 
 class Look:
@@ -39,13 +41,13 @@ class Look:
         self._numbers: dict[Validator, int] = {}
         self._containers: dict[bytes, list[bytes]] = {}
         """The parts of the CBOR of each container, by the digest in its placeholder."""
-        self.pieces: Final[Pieces] = {}
+        self._pieces: Pieces = {}
         self.draft: Final = Draft(validator, state, self._write_large)
 
     def _write_large(self, of_piece: Validator, container: Any) -> Placeholder:
         number = self._numbers[of_piece] = self._numbers.get(of_piece, 0) + 1
         last = self._last.get((of_piece, number), Cut())
-        cut = self.pieces[of_piece, number] = Cutter(of_piece, container, last, of_state=self._validator).cut()
+        cut = self._pieces[of_piece, number] = Cutter(of_piece, container, last, of_state=self._validator).cut()
         pieces = cut.pieces
         first = head(sum(piece.length for piece in pieces), is_map=isinstance(container, dict))
         digest = hashlib.sha256(b"".join([first, *(piece.encoded.digest for piece in pieces)])).digest()
@@ -53,6 +55,12 @@ class Look:
         placeholder = Placeholder(_SECRET + digest)
         placeholder.load_pieces = lambda load: [piece.load(load) for piece in pieces]
         return placeholder
+
+    def kept_pieces(self) -> Pieces | None:
+        """Return the pieces for the next look; None if that should encode the state whole."""
+        cuts = self._pieces.values()
+        changed = sum(cut.changed for cut in cuts)
+        return self._pieces if changed < _MOST_CHANGED * sum(len(cut.pieces) for cut in cuts) else None
 
     def encode(self, wire: object, encode: Callable[[object], bytes]) -> bytes:
         """Return the CBOR of the finished ``wire`` value, with the items in place of each placeholder."""

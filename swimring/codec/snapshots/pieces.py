@@ -97,13 +97,13 @@ class Piece:
 
 
 class Cut(NamedTuple):
-    """The pieces of one container after a look, and two reasons why the next look should take no snapshots."""
+    """The pieces of one container after a look."""
 
     pieces: Sequence[Piece] = ()
-    is_all_new: bool = False
-    """Whether each piece had changed, as it probably will again."""
+    changed: int = 0
+    """How many of them the look has encoded, unless it was the first."""
     is_opaque: bool = False
-    """Whether no piece could get a snapshot."""
+    """Whether no piece could get a snapshot, so that later looks try none."""
 
 
 class _Span(NamedTuple):
@@ -126,7 +126,6 @@ class Cutter:
         self._encode = encode_typed if of_state.dumps_copy else encode
         self._fingerprint = fingerprint_typed if of_state.dumps_copy else fingerprint
         self._is_opaque = last.is_opaque or of_state.has_delegated_parts  # a serializer of pydantic may read anything
-        self._takes_snapshots = not (self._is_opaque or last.is_all_new)
         self._is_map = isinstance(container, dict)
         views = (container.keys(), container.values()) if self._is_map else (container,)
         self._columns: _Columns = [*map(tuple, views)]
@@ -152,9 +151,8 @@ class Cutter:
             else:
                 spans.append(span)
         pieces = [self._piece(span) for span in spans]
-        is_all_new = bool(self._last) and not any(piece.encoded.drafted in self._encoded for piece in pieces)
-        has_only_failures = self._takes_snapshots and not any(piece.snapshot for piece in pieces)
-        return Cut(pieces, is_all_new, self._is_opaque or has_only_failures)
+        changed = sum(piece.encoded.drafted not in self._encoded for piece in pieces) if self._last else 0
+        return Cut(pieces, changed, is_opaque=not any(piece.snapshot for piece in pieces))
 
     def _spans(self) -> Iterator[_Span]:
         """Yield the places of the last pieces that are found again, and of new ones for the gaps between them."""
@@ -202,7 +200,7 @@ class Cutter:
             return span.found
         columns = [column[span.start : span.end] for column in self._columns]
         # The snapshot comes first, since a validator may change an item.
-        snapshot = take_snapshot(columns[-1]) if self._takes_snapshots else None
+        snapshot = None if self._is_opaque else take_snapshot(columns[-1])
         draft = self._draft(columns)
         if snapshot and not snapshot.stands():  # a thread has changed an item meanwhile, and could change it back
             snapshot = None

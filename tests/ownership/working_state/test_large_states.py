@@ -77,7 +77,7 @@ async def test_the_memory_of_open_keys_counts_the_pieces_of_a_state(cluster):
     def counted():
         return started.node.ownership_statistics().storage.open_bytes
 
-    await started.node.call(hold, "hall", "ada", [])
+    await started.node.call(hold, "hall", "ada", [0])
     unchanged = counted()
     await started.node.call(hold, "hall", "ada", [1])
     assert 30_000 < counted() - unchanged < 100_000
