@@ -15,7 +15,8 @@ from __future__ import annotations
 import copy
 import gc
 import marshal
-from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque
+from array import array
+from collections import ChainMap, OrderedDict, UserDict, UserList, defaultdict, deque
 from contextlib import suppress
 from functools import lru_cache
 from operator import is_
@@ -38,6 +39,8 @@ _BATCH: Final = 200
 """Values that `_is_plain` looks into at once. In a cycle, each of them can be the longest list."""
 _BASES: Final = OrderedDict, dict, list, deque, set, bytearray
 """The classes that store the items of a mutable container. An `OrderedDict` keeps its order beside the dict."""
+_KEYS, _VALUES, _ITEMS = type({}.keys()), type({}.values()), type({}.items())
+_OTHER_CONTAINERS: Final = MappingProxyType, _KEYS, _VALUES, _ITEMS, ChainMap, UserDict, UserList, array
 
 
 def copy_result(result: Any, *, as_received: bool) -> Any:
@@ -130,12 +133,8 @@ class Copier:
             return self._copy_tuple(value)
         if isinstance(value, _BASES):
             return self._copy_container(value)
-        if kind is MappingProxyType:
-            return self._note(value, MappingProxyType(self.copy(dict(value))))
-        if isinstance(value, (ChainMap, UserDict)):  # their attributes hold the items
-            made = self._note(value, copy.copy(value))
-            vars(made).update(self.copy(vars(value)))
-            return made
+        if isinstance(value, _OTHER_CONTAINERS):
+            return self._copy_other_container(value)
         if self._copies_objects:
             return self._copy_object(value)
         return value
@@ -174,6 +173,22 @@ class Copier:
             deque.__init__(made, map(self.copy, list(deque.__iter__(value))), value.maxlen)
         else:
             base.__init__(made, value)
+        return made
+
+    def _copy_other_container(self, value: Any) -> Any:
+        if isinstance(value, MappingProxyType):
+            return self._note(value, MappingProxyType(self.copy(dict(value))))
+        if isinstance(value, _KEYS):
+            return self._note(value, dict.fromkeys(value).keys())
+        if isinstance(value, (_VALUES, _ITEMS)):
+            items: dict[Any, Any] = {}
+            is_values = isinstance(value, _VALUES)
+            made = self._note(value, items.values() if is_values else items.items())
+            items.update((name, self.copy(item)) for name, item in (enumerate(value) if is_values else value))
+            return made
+        made = self._note(value, copy.copy(value))
+        if not isinstance(value, array):  # the attributes hold the items
+            vars(made).update(self.copy(vars(value)))
         return made
 
     def _copy_without_items(self, value: Any, base: Any) -> Any:

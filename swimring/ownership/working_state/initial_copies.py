@@ -9,6 +9,7 @@ original, as an index or a bound method does. Such a state stays as it was built
 
 from __future__ import annotations
 
+import copy
 import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
@@ -38,7 +39,10 @@ class _FieldCopier(Copier):
         layout = layout_of(type(value))  # type: ignore[arg-type]
         if layout is not None and layout.leads_outside(layout.read(value)):
             raise _NotOnlyFields
-        return super()._copy_object(value)
+        made = super()._copy_object(value)
+        if made is value and layout is not None and not is_immutable(value):  # a class with a hash may still change
+            return self._note(value, copy.copy(value))
+        return made
 
 
 def unshare(state: Any, state_key: StateKey) -> Any:
@@ -54,9 +58,15 @@ def unshare(state: Any, state_key: StateKey) -> Any:
     except _NotOnlyFields:
         _claim(state, state_key)
         return state
-    if made is state and type(state).__hash__ is None:  # a mutable object of a registered type, such as an array
+    if made is state and _may_change(state):
         _claim(state, state_key)
     return made
+
+
+def _may_change(state: object) -> bool:
+    """Judge an object of a registered type. One that is hashed by its value is a constant, and so is a `ZoneInfo`."""
+    hash_method = type(state).__hash__
+    return hash_method is None or (hash_method is object.__hash__ and hasattr(state, "__dict__"))
 
 
 def _claim(state: object, state_key: StateKey) -> None:

@@ -1,11 +1,13 @@
 """No two keys share the object that ``initial`` returns, and an object that was built for one key keeps working."""
 
 from dataclasses import dataclass, field
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
 
-from swimring import HandlerFailed, Request, Service
+from swimring import ConfigError, HandlerFailed, Request, Service
+from swimring.ownership.working_state.initial_copies import unshare
 
 
 @dataclass
@@ -89,3 +91,31 @@ async def test_a_constant_that_cannot_be_copied_serves_only_one_key(cluster, kin
     assert await one.node.call(add, "ada", "doctor") == ["inbox", "doctor"]
     with pytest.raises(HandlerFailed, match="a new object for each key"):
         await one.node.call(add, "bob", "work")
+
+
+@dataclass(unsafe_hash=True)
+class Quota:
+    left: int = 3
+
+
+class Sketch:
+    """Has no fields, so a program has to register it."""
+
+
+def test_a_constant_is_copied_although_its_mutable_class_has_a_hash():
+    constant = Quota()
+    unshare(constant, ("mail", b"ada")).left = 0
+    unshare([constant], ("mail", b"bob"))[0].left = 0
+    assert constant.left == 3
+
+
+def test_a_mutable_object_of_a_registered_class_serves_only_one_key():
+    constant = Sketch()
+    assert unshare(constant, ("mail", b"ada")) is constant
+    with pytest.raises(ConfigError, match="a new object for each key"):
+        unshare(constant, ("mail", b"bob"))
+
+
+def test_all_keys_may_begin_with_one_time_zone():
+    zone = ZoneInfo("UTC")
+    assert all(unshare(zone, ("mail", key)) is zone for key in (b"ada", b"bob"))

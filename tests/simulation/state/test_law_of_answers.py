@@ -7,7 +7,8 @@ all cells.
 
 import itertools
 import random
-from collections import ChainMap, Counter, OrderedDict, UserDict, defaultdict, deque
+from array import array
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -496,3 +497,20 @@ async def test_a_mapping_around_a_dict_has_the_items_of_its_moment(cluster, kind
     seen = await seen_by_middleware(cluster, kind(seats))
     spoil(seats)
     assert (type(seen), dict(seen)) == (kind, {"row": [1]})
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+async def test_the_views_of_a_dict_have_the_items_of_their_moment(cluster, kind):
+    seats = kind(row=[1])
+    seen = await seen_by_middleware(cluster, [seats.keys(), seats.values(), seats.items()])
+    seats["row"].append(2)
+    seats["balcony"] = []
+    assert [list(view) for view in seen] == [["row"], [[1]], [("row", [1])]]
+
+
+@pytest.mark.parametrize("make", [UserList, lambda items: array("i", items)], ids=["UserList", "array"])
+async def test_a_sequence_that_is_no_list_has_the_items_of_its_moment(cluster, make):
+    seats = make([1])
+    seen = await seen_by_middleware(cluster, seats)
+    seats.append(2)
+    assert seen == make([1])
