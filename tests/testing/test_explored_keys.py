@@ -187,6 +187,7 @@ def enrolling(*, keeps_early):
 
         @app.on("examine", once=True)
         async def examine(request: Request) -> None:
+            await trio.sleep(0.1)  # so the enrolment comes first, unless it is retried
             await grades.of(request).send(note, "pupil", ["passed"])
 
         @app.on("note", once=True)
