@@ -373,6 +373,37 @@ def test_only_a_change_that_would_misread_stored_values_is_refused(old, new, is_
     assert bool(losses(billing(old), billing(new))) is is_refused
 
 
+WAYS_TO_UPGRADE = {"with down": upgrade(2, dict, down=dict), "without down": upgrade(2, dict)}
+SHIFTS_BEHIND_UPGRADES = {
+    **SHIFTS,
+    "numbers that become texts": (SHORT, statuses(OPEN="open", PAID="paid"), False),
+    "an enum with another name": (SHORT, enum.Enum("Stage", "OPEN HELD PAID"), False),
+    "an enum that moves": (SHORT, account(name="Payment", status=INSERTED), True),
+    "a second enum of that name": (SHORT, tuple[SHORT, INSERTED], False),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_UPGRADE.values(), ids=WAYS_TO_UPGRADE)
+@pytest.mark.parametrize(("old", "new", "is_refused"), SHIFTS_BEHIND_UPGRADES.values(), ids=SHIFTS_BEHIND_UPGRADES)
+def test_an_upgrade_of_the_class_around_it_hides_no_shift(way, old, new, is_refused):
+    found = losses(billing(account(held=old)), billing(way(account(held=new))))
+    assert [loss.endswith("another name") for loss in found] == [True] * is_refused
+
+
+def test_a_shift_is_found_while_an_earlier_upgrade_has_down():
+    old, new = (upgrade(2, dict, down=dict)(account(held=kind)) for kind in (SHORT, INSERTED))
+    [loss] = losses(billing(old), billing(new))
+    assert "keep PAID = 2" in loss
+
+
+@pytest.mark.parametrize("base", [pydantic.BaseModel, Tidy], ids=["a new validator", "an old validator"])
+def test_a_validator_of_the_model_hides_no_shift_of_an_enum(base):
+    old = billing(pydantic.create_model("Account", __base__=base, held=(SHORT, ...)))
+    [loss] = losses(old, billing(pydantic.create_model("Account", __base__=Tidy, held=(INSERTED, ...))))
+    assert "keep PAID = 2" in loss
+    assert not losses(old, billing(pydantic.create_model("Account", __base__=Tidy, held=(SHORT, ...))))
+
+
 def test_a_service_without_a_class_of_the_program_has_no_layout():
     assert layout_of(Locks("locks", durable=True).owned) is layout_of(billing(list[int]).owned) is None
 
