@@ -49,7 +49,7 @@ def fits_into_copy(state_size: int, reminders: Reminders, has_reserve: Callable[
     return count <= MAX_REMINDERS_WITH_RESERVE and size + count * WIRE_BYTES <= MAX_BYTES_WITH_RESERVE and has_reserve()
 
 
-def has_place_for_mark(reminders: Reminders, has_reserve: Callable[[], bool]) -> bool:
+def can_add_mark(reminders: Reminders, has_reserve: Callable[[], bool]) -> bool:
     """Return whether a key may have records, whose mark is stored as one more reminder."""
     return len(reminders) < MAX_REMINDERS or (len(for_handlers(reminders)) < MAX_REMINDERS and has_reserve())
 

@@ -1,7 +1,7 @@
 """An index from which a node lists the keys of one service, page by page.
 
-A listing asks all nodes for their keys in one order, that of the hash ring. The *place* of a key is its position on the
-ring (8 bytes) followed by the key. So places sort as the keys are listed, and no two keys share one.
+A listing asks all nodes for their keys in one order, that of the hash ring. The *sort key* of a key is its position on
+the ring (8 bytes) followed by the key, so no two keys share one.
 
 The copy of a key can move between nodes while a page is read, and the key would then be missed:
 
@@ -37,14 +37,14 @@ _POSITION_BYTES: Final = 8
 _POSITION_BITS: Final = 8 * _POSITION_BYTES
 
 
-def to_place(position: int, key: bytes) -> bytes:
-    """Return the place of a key with this position on the circle."""
+def to_sort_key(position: int, key: bytes) -> bytes:
+    """Return the sort key of a key with this position on the circle."""
     return position.to_bytes(_POSITION_BYTES, "big") + key
 
 
-def key_at(place: bytes) -> bytes:
-    """Return the key of a place."""
-    return place[_POSITION_BYTES:]
+def key_at(sort_key: bytes) -> bytes:
+    """Return the key of a sort key."""
+    return sort_key[_POSITION_BYTES:]
 
 
 class KeyEntry(NamedTuple):
@@ -65,21 +65,21 @@ class KeyEntry(NamedTuple):
         """Describe ``copy``."""
         return cls(copy.last_write, is_held, copy.is_deleted, copy.is_deleted and bool(copy.reminders))
 
-    def to_wire(self, place: bytes) -> list[Any]:
+    def to_wire(self, sort_key: bytes) -> list[Any]:
         """Return the form that `read_entry` reads."""
         # The last item is there only if it is true.
-        return [place, *version_to_wire(self.last_write), self.is_held, self.is_deleted, *[True] * self.has_starts]
+        return [sort_key, *version_to_wire(self.last_write), self.is_held, self.is_deleted, *[True] * self.has_starts]
 
 
 def read_entry(record: object) -> tuple[bytes, KeyEntry]:
-    """Read the place of a key and its entry from another node.
+    """Read the sort key of a key and its entry from another node.
 
     Raises:
         RemoteProtocolError: ``record`` is malformed.
     """
     match record:
-        case [bytes(place), number, owner, sequence, bool(is_held), bool(is_deleted), *more]:
-            return place, KeyEntry(read_version(number, owner, sequence), is_held, is_deleted, more[:1] == [True])
+        case [bytes(sort_key), number, owner, sequence, bool(is_held), bool(is_deleted), *more]:
+            return sort_key, KeyEntry(read_version(number, owner, sequence), is_held, is_deleted, more[:1] == [True])
     raise RemoteProtocolError("malformed key in a listing")
 
 
@@ -112,7 +112,7 @@ class KeyIndex:
             key = before.state_key[1]
             position = self._position(key)
             self._ranges[self._range_of(position)].discard(key)
-            self._dropped.append((to_place(position, key), KeyEntry.of(before, is_held=False)))
+            self._dropped.append((to_sort_key(position, key), KeyEntry.of(before, is_held=False)))
             self.cursor += 1
         elif before is None and after is not None and after.state_key[0] == self.service:
             self.add(after.state_key[1])
@@ -124,15 +124,15 @@ class KeyIndex:
     def _range_of(self, position: int) -> int:
         return position >> (_POSITION_BITS - self._bits)
 
-    def places_after(self, after: bytes) -> Iterator[Sequence[bytes]]:
-        """Yield the places above ``after`` in order, one range at a time. Keys may change between two ranges."""
+    def sort_keys_after(self, after: bytes) -> Iterator[Sequence[bytes]]:
+        """Yield the sort keys above ``after`` in order, one range at a time. Keys may change between two ranges."""
         first = self._range_of(int.from_bytes(after[:_POSITION_BYTES], "big"))
         for keys in islice(self._ranges, first, None):
-            places = sorted([to_place(self._position(key), key) for key in keys])
-            yield [place for place in places if place > after]
+            sort_keys = sorted([to_sort_key(self._position(key), key) for key in keys])
+            yield [sort_key for sort_key in sort_keys if sort_key > after]
 
     def dropped_since(self, cursor: int) -> dict[bytes, KeyEntry] | None:
-        """Return by place the last copies that were dropped since `cursor` had this value; None if unknown."""
+        """Return by sort key the last copies that were dropped since `cursor` had this value; None if unknown."""
         count = self.cursor - cursor
         if cursor < self._first_cursor or not 0 <= count <= len(self._dropped):
             return None

@@ -1,4 +1,4 @@
-"""The index of a listing has the held keys in the order of their places, and what was dropped since a mark."""
+"""The index of a listing has the held keys in the order of their sort keys, and what was dropped since a mark."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from swimring.identity import Fence
 from swimring.state import KeyIndex, ReplicaStore, StateCopy, key_at, key_index
-from swimring.state.key_index import to_place
+from swimring.state.key_index import to_sort_key
 
 pytestmark = pytest.mark.slow
 
@@ -34,10 +34,10 @@ def test_places_behind_a_place_come_in_order(keys: set[bytes], after: bytes, exp
     index = indexed(store, min(expected, 100_000))
     for key in keys:
         store.put(copy(key))
-    start = to_place(position(after), after) if after else b""
-    places = [place for some in index.places_after(start) for place in some]
-    assert places == sorted(place for key in keys if (place := to_place(position(key), key)) > start)
-    assert {key_at(place) for place in places} <= keys
+    start = to_sort_key(position(after), after) if after else b""
+    sort_keys = [sort_key for some in index.sort_keys_after(start) for sort_key in some]
+    assert sort_keys == sorted(sort_key for key in keys if (sort_key := to_sort_key(position(key), key)) > start)
+    assert {key_at(sort_key) for sort_key in sort_keys} <= keys
 
 
 def test_dropped_copies_are_named_since_a_mark() -> None:
@@ -53,9 +53,9 @@ def test_dropped_copies_are_named_since_a_mark() -> None:
     store.drop(("kv", b"c"))
     dropped = index.dropped_since(mark)
     assert dropped is not None
-    assert [(key_at(place), entry.is_held) for place, entry in dropped.items()] == [(b"b", False)]
+    assert [(key_at(sort_key), entry.is_held) for sort_key, entry in dropped.items()] == [(b"b", False)]
     assert len(index.dropped_since(7) or ()) == 2
-    assert [place for some in index.places_after(b"") for place in some] == []
+    assert [sort_key for some in index.sort_keys_after(b"") for sort_key in some] == []
 
 
 @pytest.mark.slow

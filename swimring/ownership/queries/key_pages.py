@@ -65,7 +65,7 @@ class KeyPages:
         may_lag: bool = False,
         with_starts: bool = False,
     ) -> builtin_api.KeyPage:
-        """Return the next keys behind a place, and the place where they end; null at the end.
+        """Return the next keys behind a sort key, and the sort key where they end; null at the end.
 
         With ``may_lag``, which ``swimring state`` sets, a standby database may answer while the primary fails.
         ``with_starts`` is for an export, and adds the deleted keys that have requested a workflow run.
