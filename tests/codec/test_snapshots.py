@@ -44,7 +44,7 @@ class Weights(np.ndarray):
     pass
 
 
-codec.register(Handle, dump=lambda handle: OUTSIDE.get(handle.name, 0), load=lambda _: Handle(""))
+codec.register(Handle, dump=lambda handle: [handle.name, OUTSIDE.get(handle.name)], load=lambda wire: Handle(wire[0]))
 codec.register(Weights, dump=lambda array: array.tolist(), load=lambda items: np.array(items).view(Weights))
 
 
