@@ -144,6 +144,8 @@ class _RelayedStore(DirectoryStore):
 class _RelayedSqlite(SqliteStorage):
     """SQLite has no connection to disturb. So the relay is asked before each request, and before its answer."""
 
+    limits_writes = False  # the relay may be silent
+
     def __init__(self, path: Path, cluster: str, network: RelayedNetwork) -> None:
         super().__init__(path, cluster=cluster)
         self._network = network
