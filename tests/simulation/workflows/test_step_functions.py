@@ -3,6 +3,8 @@
 import functools
 import importlib
 import sys
+from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest import mock  # noqa: TID251 - users patch their steps
@@ -188,3 +190,74 @@ async def test_a_patched_step_without_a_return_value_returns_none(cluster):
 
 async def test_a_mock_without_an_original_has_plain_values(cluster):
     assert await outcome_of(cluster, mock.AsyncMock(return_value="paid"), 5) == "paid"
+
+
+async def in_scope():
+    with trio.CancelScope():
+        yield
+
+
+async def in_nursery():
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trio.sleep_forever)
+        yield
+
+
+@pytest.mark.filterwarnings("ignore:Async generator.*garbage collected:ResourceWarning")
+@pytest.mark.parametrize(("generator", "hides_it"), [(in_scope, False), (in_nursery, False), (in_nursery, True)])
+async def test_a_step_that_leaves_a_scope_open_fails_its_try_and_harms_no_other(cluster, caplog, generator, hides_it):
+    orders = Workflows("orders")
+    abandoned, tries = [], []
+
+    async def work(step: Step, name: str) -> int:
+        tries.append(name)
+        await trio.sleep(3 if name == "bystander" else 1)
+        if name == "careless" and step.attempt == 1:
+            abandoned.append(generator())
+            if hides_it:
+                with suppress(RuntimeError), trio.CancelScope():
+                    await anext(abandoned[0])
+            else:
+                await anext(abandoned[0])
+        return step.attempt
+
+    @orders.workflow("one")
+    async def one(run: WorkflowRun, name: str) -> int:
+        return await run.step(work, name)
+
+    (only,) = await cluster.start(1, orders)
+    for names in (["first"], ["careless", "bystander"], ["later"]):
+        for name in names:
+            await one.start(only.node, name, name)
+        for name in names:
+            assert await one.result(only.node, name) == (2 if name == "careless" else 1)
+    assert sorted(tries) == ["bystander", "careless", "careless", "first", "later"]
+    assert "a cancel scope or a nursery was left open" in caplog.text
+    abandoned.clear()
+    await trio.sleep(1)
+
+
+async def test_a_step_takes_one_task_and_sees_no_context_variable_of_an_earlier_one(cluster):
+    orders = Workflows("orders")
+    tenant = ContextVar("tenant", default="")
+    started = []
+
+    class Spawns(trio.abc.Instrument):
+        def task_spawned(self, task):
+            started.append(task.name)
+
+    async def work(_step: Step, name: str) -> str:
+        before = tenant.get()
+        tenant.set(name)
+        return before
+
+    @orders.workflow("three")
+    async def three(run: WorkflowRun) -> list[str]:
+        return [await run.step(work, name) for name in "abc"]
+
+    (only,) = await cluster.start(1, orders)
+    trio.lowlevel.add_instrument(Spawns())
+    await three.start(only.node, "r1")
+    assert await three.result(only.node, "r1") == ["", "", ""]
+    assert started.count("swimring supervisor of steps") == 1
+    assert [name for name in started if "work" in name.split()] == ["swimring step work"] * 3

@@ -5,6 +5,7 @@ Each object has one job, and only its own methods assign to its fields:
     Runner               one for the node: handles the reminder of each run                    runner.py
     ├─ RunSlots          the runs that count against `at_once`                                 suspension.py
     ├─ StepTasks         runs the steps, which outlive an execution                            step_tasks.py
+    │  ├─ Supervisors    the parents of their tasks                                            supervisors.py
     │  └─ Interruption   one for each try: cancels its blocks of `Step.interruptible`          interruption.py
     └─ Execution         one for each run in memory: the loop                                  execution.py
        ├─ Journal        moves operations into the state and the records, and checkpoints      journal.py
