@@ -12,7 +12,7 @@ from swimring.codec import encode
 from swimring.errors import CallError, HandlerFailed, RemoteProtocolError
 from swimring.identity import NodeId
 from swimring.mux import CallHeader, Hello, Limits, Phase, Session, decode_failure, decode_fields
-from swimring.mux.call_header import split_request
+from swimring.mux.call_header import split_batch, split_request
 from swimring.mux.handshake import cluster_digest
 from swimring.service import BUILT_IN, UNDECLARED
 from tests.support.suite.hypothesis_profiles import examples
@@ -59,7 +59,12 @@ def test_frames_that_look_right(sequence: list[bytes], piece: int) -> None:
 @settings(max_examples=200, deadline=None)
 @given(bodies)
 def test_the_decoders(data: bytes) -> None:
-    for decoder in (Hello.from_bytes, split_request, lambda body: decode_fields(CallHeader(cmd="c"), body)):
+    for decoder in (
+        Hello.from_bytes,
+        split_request,
+        split_batch,
+        lambda body: decode_fields(CallHeader(cmd="c"), body),
+    ):
         with suppress(RemoteProtocolError):
             decoder(data)
     with suppress(RemoteProtocolError):

@@ -127,6 +127,8 @@ def _may_move(call: OutgoingCall) -> bool:
 def _current_deadline(call: OutgoingCall) -> float:
     if call.options.scopes is not None:
         return call.options.scopes.deadline()
+    if call.batch is not None:
+        return call.batch.scopes.deadline()
     if call.waiter is None:  # it was woken or cancelled
         return call.deadline
     return deadline_of(scopes_around(call.waiter))  # the task of a plain call waits inside the scopes of that call

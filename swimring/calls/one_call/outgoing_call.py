@@ -4,7 +4,7 @@ An object for each layer would cost each call time, so all layers write into one
 
     layer                                    its main attributes
     the caller                               ns, cmd, key, fields, streams, idempotent, within, options
-    the router, which chooses the node       attempt, hops, once, own_deadline, span, address
+    the router, which chooses the node       attempt, hops, once, own_deadline, span, address, batch
     the connection, which waits              deadline, remaining, waiter, answer, offered
     the session, the protocol without I/O    call_id, value, and the others of the base class `FastCall`
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from swimring.calls.streams.stream_sources import NO_STREAMS
 from swimring.calls.tasks.call_scopes import CallScopes
@@ -24,7 +24,7 @@ from swimring.errors import LocalProtocolError
 from swimring.mux import CallState, FastCall, encode_fields, join_message, split_message
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from swimring.calls.streams.byte_stream import SessionStream
     from swimring.calls.tasks.event_loop import Event, EventLoop
@@ -63,6 +63,15 @@ class RareOptions(NamedTuple):
 _PLAIN: Final = RareOptions()
 
 
+class AnswerListener(Protocol):
+    """Stands in for the task of a call that was sent in a batch."""
+
+    scopes: CallScopes
+    """The cancel scopes that give the call its deadline."""
+    on_answer: Callable[[OutgoingCall], None]
+    """Called when the call has its ``value`` or its ``answer``."""
+
+
 class OutgoingCall(FastCall):
     """A call, and the task that waits for its answer.
 
@@ -72,8 +81,8 @@ class OutgoingCall(FastCall):
     """
 
     __slots__ = (
-        "address", "answer", "answered", "attempt", "body", "cmd", "deadline", "fields", "hops", "idempotent", "key",
-        "meaning", "ns", "offered", "once", "options", "own_deadline", "relies", "remaining", "span", "streams",
+        "address", "answer", "answered", "attempt", "batch", "body", "cmd", "deadline", "fields", "hops", "idempotent",
+        "key", "meaning", "ns", "offered", "once", "options", "own_deadline", "relies", "remaining", "span", "streams",
         "traceparent", "turns", "waiter", "within",
     )  # fmt: skip
 
@@ -146,6 +155,8 @@ class OutgoingCall(FastCall):
         """The task or future that is parked until the answer arrives: see `EventLoop.park`."""
         self.answered: Event | None = None
         """For further tasks that wait."""
+        self.batch: AnswerListener | None = None
+        """Learns of the answer, while the call has no task of its own."""
 
     def __repr__(self) -> str:
         return f"<call of {self.ns}:{self.cmd}, key {self.key!r}, attempt {self.attempt}>"
@@ -199,6 +210,8 @@ class OutgoingCall(FastCall):
         self.answer = answer
         if self.waiter is not None:
             event_loop.wake(self)
+        elif self.batch is not None:
+            self.batch.on_answer(self)
         if self.answered is not None:
             self.answered.set()
 

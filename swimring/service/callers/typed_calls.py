@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from swimring.calls import OpenCallHandle
 from swimring.calls.routing.movable_call import MovableCall
-from swimring.errors import CallError, HandlerFailed
+from swimring.errors import CallError, HandlerFailed, InvalidResult
 from swimring.service.handlers.declared_errors import raise_as_declared
 from swimring.service.handlers.endpoint import ResultEndpoint
 from swimring.service.handlers.open_calls import ChannelCall, ItemsCall, TypedCall
@@ -22,9 +22,10 @@ from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, Strea
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from swimring.calls import CallSender, OutgoingCall
     from swimring.calls.streams.item_stream import ByteStream
     from swimring.service.handlers.declared_errors import ErrorTypes
-    from swimring.service.handlers.endpoint import BaseEndpoint
+    from swimring.service.handlers.endpoint import BaseEndpoint, Endpoint
     from swimring.service.handlers.open_calls import OpenedCall
 
 
@@ -56,6 +57,16 @@ class _AsDeclared:
     async def reopen(self, refusal: CallError) -> _AsDeclared | None:
         call = await self._call.reopen(refusal)
         return None if call is None else _AsDeclared(call, self._errors)
+
+
+def load_result(endpoint: Endpoint[..., Any], call: OutgoingCall, value: object, sender: CallSender) -> Any:
+    """Return the result that ``value``, the answer of ``call``, stands for. Report and raise `InvalidResult`."""
+    try:
+        return endpoint.load_result(value)
+    except InvalidResult as error:
+        error.key = call.key
+        sender.report_unreadable(call, error)
+        raise
 
 
 def wrap_open_call(endpoint: BaseEndpoint[...], untyped: OpenedCall | OpenCallHandle) -> Any:

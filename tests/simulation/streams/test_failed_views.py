@@ -378,6 +378,7 @@ async def open_for_the_key(node, count):
 WAYS_TO_CALL = {
     "call": lambda node, count: node.call(count, "table"),
     "call_many": lambda node, count: node.call_many(count, ["table"]),
+    "batch": lambda node, count: node.call_many(count, ["log", "table"]),
     "open": open_for_the_key,
 }
 

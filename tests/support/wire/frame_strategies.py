@@ -14,9 +14,13 @@ values = st.recursive(
     lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=4), inner, max_size=3),
     max_leaves=12,
 )
+batches = st.lists(st.tuples(st.just("k") | values, st.just(b"\xa0") | values, values).map(list), max_size=4).map(
+    lambda entries: CallHeader(cmd="c").to_bytes() + encode(entries)
+)
 bodies = (
     st.binary(max_size=40)
     | values.map(encode)
+    | batches
     | st.sampled_from([CallHeader(cmd="c").to_bytes() + b"\xa0", encode([2, ["x"]]), encode([4, ["x", "y"]])])
 )
 frames = st.tuples(

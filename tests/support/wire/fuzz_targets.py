@@ -29,7 +29,7 @@ from swimring.mux import (
     decode_failure,
     decode_fields,
 )
-from swimring.mux.call_header import split_request
+from swimring.mux.call_header import split_batch, split_request
 from swimring.mux.handshake import cluster_digest
 from swimring.mux.item_framing import ItemReader
 from swimring.swim import MAGIC, decode_datagram, encode_datagram, tag_key
@@ -127,7 +127,7 @@ def items(data: bytes) -> None:
 
 def decoders(data: bytes) -> None:
     """Feed bytes to each decoder of the content of a frame."""
-    for decoder in (decode, Hello.from_bytes, split_request, partial(decode_fields, CallHeader(cmd="c"))):
+    for decoder in (decode, Hello.from_bytes, split_request, split_batch, partial(decode_fields, CallHeader(cmd="c"))):
         with suppress(RemoteProtocolError):
             decoder(data)
     with suppress(RemoteProtocolError):
