@@ -231,13 +231,13 @@ class Key:
 
     def fail(self) -> None:
         if self._enter():
-            self._answer_or_wait(self.working, None, is_pending=self.log.confirm_state(self.working))
+            self._answer_or_wait(self.working, None, is_pending=self.log.write_if_changed(self.working))
 
     def fail_late(self) -> None:
         """Fail in a repeated attempt, whose error is stored."""
         if self._enter():
             call = self.last_call = self._letter("a")
-            self.log.confirm_state(self.working)
+            self.log.write_if_changed(self.working)
             self.log.write_answers()
             self.answers[call] = None
             self._wait(self.working, call)
