@@ -26,12 +26,12 @@ _LEAST_PAUSE: Final = 60.0
 
 def record_hourly_use(row: OpenRow, client: StorageClient, *, now: float) -> None:
     """Save ``row`` in the background if it has no use of this hour. Call it again from ``row.use_due`` on."""
-    row.use_due = now + _LEAST_PAUSE
+    row.put_off_use(until=now + _LEAST_PAUSE)
     if not _needs_hourly_use(row):
         return
     due = max(_next_hour(row), row.saved_at + _LEAST_PAUSE)
     if now < due:
-        row.use_due = due
+        row.put_off_use(until=due)
     elif not row.is_saving and client.failure is None:
         client.save_use(row)
 

@@ -18,7 +18,7 @@ This file only judges rows. The stages of a reservation:
 
     made        `StorageClient._to_save` reserves the row in each save while a reminder that is not parked has ``lost``
                 above 0. A handler that sets its reminder anew resets that count, and may go on. So a save also
-                reserves the row while ``lease.runs_reminder`` is set, which `Attempt.run` does around the handler
+                reserves the row while ``row.runs_reminder`` is set, which `Attempt.run` does around the handler
     renewed     `../durable_keys.py` saves the row about three times in each `ATTEMPT_LASTS`
     freed       the first save after the attempt has the true due time. If no write ends the attempt, the backend's
                 ``end_reminders`` makes that save
@@ -91,7 +91,7 @@ class Reservations:
             return copy
         writer_fence, _ = copy.last_write
         if not self.has_failed_here(copy.state_key, writer_fence):
-            row.reminders_from = due  # the attempt goes on over there, until its next save is refused
+            row.hold_reminders(until=due)  # the attempt goes on over there, until its next save is refused
         # The copy counts the attempt as lost, and three of those park the reminder. Take that back only if the attempt
         # has surely not ended its node.
         if self._context.peers.is_silent(writer_fence.owner):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class ReplicatedLease(Lease):
     """Adds the fields that only `ReplicatedBackend` uses. A second object for each open key would cost more."""
 
-    __slots__ = ("base", "extra_holders", "is_reclaim", "is_resting", "last_begun", "replicas")
+    __slots__ = ("base", "extra_holders", "is_reclaim", "is_resting", "is_write", "last_begun", "replicas")
 
     def __init__(self, state_key: StateKey, options: StateOptions, backend: StateBackend[Any], **claim: Any) -> None:
         """See `Lease`."""
@@ -31,6 +31,8 @@ class ReplicatedLease(Lease):
         """The sequence of the copy that the claim of this fence found."""
         self.last_begun = NEVER_WRITTEN
         """Version of the last checkpoint or deletion that has begun. Replicas may have it."""
+        self.is_write = True
+        """False if the commit in flight only stores answers of calls. Such a commit does not advance `last_write`."""
         self.is_resting = False
         """Whether the key closes only to save memory, so that its next lease may continue with the same fence."""
 
@@ -68,6 +70,10 @@ class ReplicatedLease(Lease):
     def admit(self) -> None:
         """Set `is_admitted`."""
         self.is_admitted = True
+
+    def begin_commit(self, *, is_write: bool) -> None:
+        """Set `is_write`."""
+        self.is_write = is_write
 
     def begin_write(self) -> Version:
         """Note that the last copy is a write, which replicas may get. Return its version."""

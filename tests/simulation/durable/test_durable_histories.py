@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from swimring import CallError, Request, Service
-from swimring.ownership.durable import storage_client
 from swimring.ownership.durable.backend import DurableBackend
 from swimring.ownership.durable.storage_client import StorageClient
 from swimring.storage.sqlite import statements as sqlite_statements
@@ -130,7 +129,7 @@ async def miss_new_rows(client, shard, batch):
     fences = await client.storage.fences([row.lease.state_key for row in batch])
     for row, fence in zip(batch, fences, strict=True):
         if not row.has_row or fence == row.lease.fence:
-            storage_client._confirm(row, number, now)
+            row.confirm(number, now)
         else:
             client.fail(row, "taken")
 
