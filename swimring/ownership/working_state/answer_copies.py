@@ -39,7 +39,9 @@ _BATCH: Final = 200
 """Values that `_is_plain` looks into at once. In a cycle, each of them can be the longest list."""
 _BASES: Final = OrderedDict, dict, list, deque, set, bytearray
 """The classes that store the items of a mutable container. An `OrderedDict` keeps its order beside the dict."""
-_KEYS, _VALUES, _ITEMS = type({}.keys()), type({}.values()), type({}.items())
+_KEYS: Final[Any] = type({}.keys())
+_VALUES: Final[Any] = type({}.values())
+_ITEMS: Final[Any] = type({}.items())
 _OTHER_CONTAINERS: Final = MappingProxyType, _KEYS, _VALUES, _ITEMS, ChainMap, UserDict, UserList, array
 
 

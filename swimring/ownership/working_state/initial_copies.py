@@ -65,7 +65,7 @@ def unshare(state: Any, state_key: StateKey) -> Any:
 
 def _may_change(state: object) -> bool:
     """Judge an object of a registered type. One that is hashed by its value is a constant, and so is a `ZoneInfo`."""
-    hash_method = type(state).__hash__
+    hash_method: object = type(state).__hash__
     return hash_method is None or (hash_method is object.__hash__ and hasattr(state, "__dict__"))
 
 
