@@ -1,16 +1,18 @@
 """Runs go on while a cluster on PostgreSQL is rolled from the previous release, back, and forth."""
 
 import signal
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import pytest
 import trio
 
 from swimring.client import connect
+from swimring.recipes import RunFailed
 from tests.support.releases import rolled_runs
-from tests.support.releases.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent, speech
+from tests.support.releases.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent, purchase, speech
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
@@ -119,3 +121,40 @@ async def test_a_cancellation_reaches_a_step_that_the_other_release_runs(previou
                 assert await speech.result(mesh, "begun before") == "interrupted"
                 assert await old.wait_ended() == 0, old.said
     assert "WARNING" not in new.said + old.said + newer.said
+
+
+async def test_a_run_that_has_repeated_a_call_waits_on_the_previous_release_and_goes_on_after_it(previous, tmp_path):
+    (tmp_path / "rolled_runs.py").write_text(PROGRAM)
+
+    @asynccontextmanager
+    async def alone(**variables):
+        run = "run", "rolled_runs:flows", "--cluster", "rolled-calls", "--storage", "flows.sqlite"
+        options = "--listen", "127.0.0.1:0", "--admin", "off", "--join", "127.0.0.1:1"
+        async with started(*run, *options, cwd=tmp_path, environ=environment() | variables) as node:
+            async with connect(await node.wait_address()) as mesh:
+                yield mesh
+            node.signal(signal.SIGTERM)
+            assert await node.wait_ended() == 0, node.said
+
+    async def next_status(mesh):
+        async with flows.watch(mesh, "order") as statuses:
+            async for status in statuses:
+                if status.status != "running":
+                    return status.status
+        return None
+
+    with trio.fail_after(HANGS):
+        async with alone() as mesh:
+            await purchase.start(mesh, "order")
+            with pytest.raises(RunFailed):
+                await purchase.result(mesh, "order")
+            (tmp_path / "ticket").write_text("seat 7")
+            await flows.retry(mesh, "order")
+            await wait_pending(mesh, "order", "wait go")
+        async with alone(PYTHONPATH=str(previous), IS_RELEASE="1") as mesh:
+            await go.send(mesh, "order", None)
+            assert await next_status(mesh) == "stuck"
+        async with alone() as mesh:
+            await flows.retry(mesh, "order")
+            assert await next_status(mesh) == "done"
+            assert await purchase.result(mesh, "order") == "seat 7"

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from swimring import Request
 from swimring.recipes import RunCancelled, Step, WorkflowRun, Workflows
 
 IS_NEW = "IS_RELEASE" not in os.environ
@@ -74,3 +75,15 @@ async def speech(run: WorkflowRun) -> str:
         await run.sleep(0)
         return "not cancelled"
     return how
+
+
+@flows.on("issue", idempotent=True)
+async def issue(request: Request) -> str:
+    return Path("ticket").read_text()  # noqa: ASYNC240 - one short line
+
+
+@flows.workflow("purchase")
+async def purchase(run: WorkflowRun) -> str:
+    ticket = await run.call(issue, "counter")
+    await run.wait(go)
+    return ticket
