@@ -233,7 +233,7 @@ def wallets():
 
 
 @pytest.mark.parametrize("end", ["error", "refused call", "cancellation"])
-@pytest.mark.parametrize("second", ["refund", "report", "other key"])
+@pytest.mark.parametrize("second", ["refund", "report", "other key", "no change"])
 async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster, end, second):
     (app, add, show), shipped = wallets(), []
     faults = [{"error": OSError(), "refused call": Unreachable("no carrier"), "cancellation": None}[end]]
@@ -257,6 +257,27 @@ async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster
         with suppress(CallError, OSError, RetryDiverged), trio.move_on_after(5):
             await node.repeated_as("request").call(checkout, "order")
     assert (shipped, await node.call(show, "ada")) == (([], 0) if second == "refund" else (["order"], 30))
+
+
+async def test_a_named_call_has_undone_nothing_if_its_first_call_has_changed_nothing(cluster):
+    (app, add, show), faults = wallets(), [OSError(), OSError()]
+
+    @app.on("checkout", once=True)
+    async def checkout(request: Request) -> None:
+        await request.node.call(add, "ada", -30)  # ada has too little
+        try:
+            if faults:
+                raise faults.pop()
+        except OSError:
+            await request.node.call(add, "ada", 1)
+            raise
+
+    node = await start(cluster, 2, app)
+    for _ in range(2):  # the second run gets stored answers
+        with pytest.raises(HandlerFailed):
+            await node.repeated_as("request").call(checkout, "order")
+    await node.repeated_as("request").call(checkout, "order")
+    assert await node.call(show, "ada") == 1
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
