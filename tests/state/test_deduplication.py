@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from swimring._internal.call_id import SentCallId
 from swimring.identity import FIRST_NAMED, CallId
 from swimring.state import KEPT_FOR, MAX_ANSWERS_BYTES, AnswerForgotten, CallAnswers
 
@@ -150,3 +151,17 @@ def test_receipts_are_read_only_for_a_named_call_or_a_derived_repetition_that_th
     assert answers.may_have_receipt(replace(unknown, number=FIRST_NAMED, age=None)) == exist
     assert answers.may_have_receipt(unknown) == exist
     assert not any(map(answers.may_have_receipt, others))
+
+
+@pytest.mark.parametrize("has_meaning", [False, True])
+def test_a_key_in_memory_tells_sent_calls_apart_at_nearly_a_hundred_a_second(has_meaning: bool) -> None:
+    def sent(index: int, age: float | None = None) -> SentCallId:
+        meaning = b"m%7d" % index if has_meaning else b""
+        return SentCallId(caller=b"c%7d" % index, number=1, age=age, meaning=meaning)
+
+    answers = CallAnswers()
+    for index in range(5_900):
+        answers.add(sent(index), b"\xf6", now=index / 100)
+    answers = CallAnswers.read(answers.to_bytes(now=59), now=59)
+    assert answers.find(sent(0, age=59), now=59) == b"\xf6"
+    assert answers.find(sent(6_000, age=44), now=59) is None

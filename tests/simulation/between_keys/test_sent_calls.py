@@ -18,6 +18,7 @@ from tests.support.state.between_keys import logged, start
 from tests.support.state.sent_transfers import check_law
 
 PLACES = pytest.mark.parametrize("place", [{"durable": True}, {"replicas": 1}], ids=["durable", "memory"])
+RECEIVERS = pytest.mark.parametrize("promise", [{"once": True}, {"idempotent": True}], ids=["once", "idempotent"])
 
 
 class Post:
@@ -200,10 +201,11 @@ async def test_a_full_key_names_the_destination_that_holds_most(cluster):
         await post.send(("carl", 1))
 
 
-async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_reminders(cluster):
+@RECEIVERS
+async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_reminders(cluster, promise):
     post = Post()
 
-    @post.app.on("answer", once=True)
+    @post.app.on("answer", **promise)
     async def answer(request: Request) -> None:
         await post.senders.of(request).send(post.add, "bob", 1)
         await post.senders.of(request).remind("ring", after=600)
@@ -245,6 +247,23 @@ async def test_only_the_first_call_of_a_line_is_counted_by_the_commit_that_store
         await owner.call(builtin_api.count_due, None, "senders", after=b"" if "durable" in place else None)
     ).groups
     assert (group.due, group.begun) == (2, 1)
+
+
+@RECEIVERS
+async def test_a_result_that_fits_no_message_is_dropped_at_the_first_attempt(cluster, promise):
+    post = Post()
+
+    @post.walls.on("print", **promise)
+    async def print_all(request: Request) -> bytes:
+        return bytes(2 * Limits().message)
+
+    async def action(own):
+        await own.send(print_all, "bob")
+        await own.send(post.add, "bob", 1)
+
+    await post.begin(cluster)
+    await post.run(action)
+    assert await post.wall("bob", after=0.5) == [1]
 
 
 async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(cluster, monkeypatch):
@@ -476,6 +495,31 @@ async def test_a_call_is_not_guessed_when_its_receiver_has_forgotten_it(cluster,
     assert arrived == sorted(set(arrived))
     assert arrived[-1] == 39
     assert "cannot tell whether it has run" in logged(caplog, "once.uncertain")[0]
+
+
+@pytest.mark.parametrize("end", ["drain", "crash"])
+async def test_a_backlog_for_a_slow_receiver_in_memory_arrives_after_its_sender_has_moved(cluster, end):
+    post, app = Post(), Service("slow")
+    entries = app.own_keys(list[int], replicas=1)
+
+    @app.on("add", once=True)
+    async def add(request: Request, value: int) -> list[int]:
+        await trio.sleep(10)
+        entries.of(request).state.append(value)
+        return entries.of(request).state
+
+    async def action(own):
+        for value in range(80):
+            await own.send(add, "bob", value)
+
+    await post.begin(cluster, 2)
+    await start(cluster, 1, app)
+    await post.run(action)
+    await trio.sleep(85)
+    sender = cluster.owner_of("ada", service=post.app)
+    sender.crash() if end == "crash" else await sender.drain()
+    await trio.sleep(800)
+    assert await post.node.call(add, "bob", 80) == list(range(81))
 
 
 async def test_a_failure_of_the_handler_ends_the_doubt_that_a_crash_has_left(cluster):
