@@ -28,6 +28,6 @@ def test_each_named_test_exists_once() -> None:
 def test_each_statement_has_a_row_with_its_tests() -> None:
     rows = re.findall(r"(?m)^\| .+? \| `test_", TESTS)
     assert len(rows) >= 35
-    # Each of these sections is one statement, up to its table of exceptions.
-    rest, sections = re.subn(r"(?ms)^## (Mistakes in your code|Routine events)$.*?(?=^## |^\| )", "", GUARANTEES)
+    # Each of these sections is one statement, up to its list of exceptions.
+    rest, sections = re.subn(r"(?ms)^## (Mistakes in your code|Routine events)$.*?(?=^## |^The exceptions are:)", "", GUARANTEES)
     assert len(rows) == count_statements(rest) + sections
