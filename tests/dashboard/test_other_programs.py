@@ -13,7 +13,9 @@ from tests.support.system.processes import environment, running
 from tests.support.web.web_workers import serving_workers
 from tests.support.web.webdriver import open_browser
 
-GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
+HOWTO = Path(__file__).parents[2] / "docs" / "howto"
+PAGES = "open-it-to-browsers", "live-pages", "control-web-access", "generate-a-client", "find-nodes-by-dns"
+"""The first page starts the program that the others use."""
 CHECKS = """
 [checks]
 enabled = false
@@ -46,7 +48,7 @@ def with_free_ports(text):
 
 
 async def test_the_files_and_commands_of_the_guide_work(tmp_path):
-    guide = with_free_ports(GUIDE.read_text())
+    guide = with_free_ports("".join((HOWTO / f"{page}.md").read_text() for page in PAGES))
     (tmp_path / "site").mkdir()
     for code, name in re.findall(r"```\w+\n((?:#|//|<!--) ([\w/]+\.\w+).*?)```", guide, re.DOTALL):
         (tmp_path / name).write_text(code)

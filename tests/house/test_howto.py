@@ -16,9 +16,12 @@ PAGES = sorted(page for page in (ROOT / "docs" / "howto").glob("*.md") if "```py
 """The pages with Python code."""
 WITH_LIBRARIES = {"debug", "keep-an-agents-chat"}
 """The pages whose code runs in tests/libraries."""
+WITHOUT_TESTS = {"live-pages", "open-it-to-browsers"}
+"""The pages whose programs tests/dashboard/test_other_programs.py and tests/simulation/advice/test_web.py run."""
+WITH_TESTS = [page for page in PAGES if page.stem not in WITH_LIBRARIES | WITHOUT_TESTS]
 
 
-@pytest.mark.parametrize("page", [one for one in PAGES if one.stem not in WITH_LIBRARIES], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", WITH_TESTS, ids=lambda page: page.stem)
 def test_the_tests_on_a_page_pass(page: Path, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page.read_text(), re.DOTALL)
     assert len(blocks) == page.read_text().count("```python\n"), "a block does not say which file it is"

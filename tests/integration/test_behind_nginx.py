@@ -17,7 +17,7 @@ from tests.support.system.free_ports import free_port
 from tests.support.system.processes import running, started
 from tests.support.web.nginx import AROUND, NGINX
 
-GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "live-pages.md"
 WITH_A_CHANNEL = """
 from swimring import Channel
 

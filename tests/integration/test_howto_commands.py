@@ -35,12 +35,13 @@ RUN = {
     "watch-and-alert", "when-something-is-stuck",
 }  # fmt: skip
 WITH_OTHER_PROGRAMS = {
-    "back-up-restore-and-copy", "open-it-to-browsers", "roll-without-downtime", "ship-it",
-    "spread-over-database-servers",
+    "back-up-restore-and-copy", "find-nodes-by-dns", "generate-a-client", "live-pages", "open-it-to-browsers",
+    "roll-without-downtime", "ship-it", "spread-over-database-servers",
 }  # fmt: skip
 """test_restore_drill.py, test_other_programs.py, test_the_way_to_production.py and test_mongodb_shards.py run these."""
 NOT_RUN = {
     "build-a-room": "it has no commands, and test_howto.py runs its tests",
+    "control-web-access": "it has no commands, and test_howto.py runs its tests",
     "debug": "tests/libraries/test_debugging.py follows it, and test_dev.py stops in the debugger",
     "erase-a-persons-data": "tests/simulation/workflows/test_erasure.py follows it",
     "grow-the-database": "tests/storage/test_partitions.py runs its statements",
