@@ -29,5 +29,7 @@ def test_each_statement_has_a_row_with_its_tests() -> None:
     rows = re.findall(r"(?m)^\| .+? \| `test_", TESTS)
     assert len(rows) >= 35
     # Each of these sections is one statement, up to its list of exceptions.
-    rest, sections = re.subn(r"(?ms)^## (Mistakes in your code|Routine events)$.*?(?=^## |^The exceptions are:)", "", GUARANTEES)
+    rest, sections = re.subn(
+        r"(?ms)^## (Mistakes in your code|Routine events)$.*?(?=^## |^The exceptions are:)", "", GUARANTEES
+    )
     assert len(rows) == count_statements(rest) + sections
