@@ -1,6 +1,7 @@
 """What visitors, dependencies and own routes get when a call fails, and what a visitor cannot set."""
 
 import importlib
+import shutil
 import sys
 import uuid
 from collections.abc import AsyncIterator
@@ -143,7 +144,7 @@ async def test_the_result_of_a_run_shows_a_visitor_only_the_texts_of_the_program
                 await declared_order.result(cluster.nodes[0].node, where)
 
 
-@pytest.mark.parametrize("folder", ["site-packages", "target"])
+@pytest.mark.parametrize("folder", ["site-packages", "target", "zipped"])
 async def test_an_installed_program_shows_the_texts_of_its_distribution_only(cluster, tmp_path, monkeypatch, folder):
     worded_errors._siblings.cache_clear()
     files = {
@@ -160,7 +161,8 @@ async def test_an_installed_program_shows_the_texts_of_its_distribution_only(clu
     for name, text in files.items():
         (file := tmp_path / folder / name).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    monkeypatch.syspath_prepend(tmp_path / folder)
+    installed = str(tmp_path / folder)
+    monkeypatch.syspath_prepend(shutil.make_archive(installed, "zip", installed) if folder == "zipped" else installed)
     (sources := tmp_path / "my-packages").mkdir()
     (sources / "editable.py").write_text("def reserve(): raise ValueError('closed')")
     monkeypatch.syspath_prepend(sources)
