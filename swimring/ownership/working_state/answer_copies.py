@@ -12,6 +12,7 @@ a declared error, which travels by its annotation. Items need no copy: they are 
 
 from __future__ import annotations
 
+import builtins
 import copy
 import gc
 import marshal
@@ -42,7 +43,8 @@ _BASES: Final = OrderedDict, dict, list, deque, set, bytearray
 _KEYS: Final[Any] = type({}.keys())
 _VALUES: Final[Any] = type({}.values())
 _ITEMS: Final[Any] = type({}.items())
-_OTHER_CONTAINERS: Final = MappingProxyType, _KEYS, _VALUES, _ITEMS, ChainMap, UserDict, UserList, array
+_OTHER_CONTAINERS: Final = _KEYS, _VALUES, _ITEMS, ChainMap, UserDict, UserList, array
+_READ_ONLY_MAPS: Final = MappingProxyType, getattr(builtins, "frozendict", None)  # from Python 3.15 on
 
 
 def copy_result(result: Any, *, as_received: bool) -> Any:
@@ -135,6 +137,8 @@ class Copier:
             return self._copy_tuple(value)
         if isinstance(value, _BASES):
             return self._copy_container(value)
+        if kind in _READ_ONLY_MAPS:
+            return self._note(value, kind(self.copy(dict(value))))
         if isinstance(value, _OTHER_CONTAINERS):
             return self._copy_other_container(value)
         if self._copies_objects:
@@ -178,8 +182,6 @@ class Copier:
         return made
 
     def _copy_other_container(self, value: Any) -> Any:
-        if isinstance(value, MappingProxyType):
-            return self._note(value, MappingProxyType(self.copy(dict(value))))
         if isinstance(value, _KEYS):
             return self._note(value, dict.fromkeys(value).keys())
         if isinstance(value, (_VALUES, _ITEMS)):
