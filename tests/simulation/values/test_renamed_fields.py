@@ -356,6 +356,7 @@ SHIFTS = {
     "a renamed member": (SHORT, statuses("OPEN", "SETTLED"), False),
     "fixed values": (SHORT, statuses(OPEN=1, HELD=3, PAID=2), False),
     "texts by auto": (statuses("A", "C", kind=enum.StrEnum), statuses("A", "B", "C", kind=enum.StrEnum), False),
+    "a borrowed value": (statuses(OPEN=enum.IntEnum("Code", "NEW").NEW), statuses(OPEN=1), False),
     "an alias": (statuses(**BOTH, USUAL=1), statuses(**BOTH, USUAL=2), False),
     "an inserted flag": (statuses(*BOTH, kind=enum.Flag), statuses("LIST", *BOTH, kind=enum.Flag), True),
     "combined flags": (statuses(**BOTH, ALL=3, kind=enum.Flag), statuses(**BOTH, OWN=4, ALL=7, kind=enum.Flag), False),
