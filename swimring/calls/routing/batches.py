@@ -32,24 +32,21 @@ if TYPE_CHECKING:
     from .routes import RequestTarget, Target
 
 
-def may_be_batched(call: OutgoingCall) -> bool:
-    """Return whether ``call`` has a plain key, goes to its owner, and has no name from the program."""
-    return type(call.key) in {str, bytes} and call.once is None and not call.options.forward
-
-
 def send_batches(
     router: CallRouter, calls: Iterable[OutgoingCall], *, once: bool, on_answer: Callable[[OutgoingCall], None]
 ) -> None:
     """Send those ``calls`` that need not wait for a connection, capacity or a budget. They get their ``batch``.
 
-    The calls differ only in their keys and fields, and have no streams. With ``once`` each gets an id.
+    The calls differ only in their keys and fields, and have no streams and no ids. With ``once`` each gets an id.
     """
     routes = router.routes
     control = routes.control
     by_node: dict[RequestTarget, tuple[Target, str, list[OutgoingCall]]] = {}
     now = router.event_loop.now()
     with suppress(NodeClosed):  # each call raises it when it goes alone
-        for call in filter(may_be_batched, calls):
+        for call in calls:
+            if type(call.key) not in {str, bytes}:
+                continue
             call.own_deadline = now + call.within
             node, owner, version = routes.connected_owner(call)
             if node is None or owner is None or (control.is_alert and control.restrains(call, owner.id)):

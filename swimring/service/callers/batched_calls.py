@@ -4,107 +4,65 @@ Invariant: each key that has begun and has no outcome is either in a batch, or i
 at most ``at_once``, and the next keys leave as soon as any of them has ended.
 """
 
-# ruff: noqa: SLF001 - it is a part of `TypedCaller`
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from swimring.calls import NO_VALUE, may_be_batched, send_batches
+from swimring.calls import NO_VALUE, send_batches
 from swimring.errors import HandlerFailed
-from swimring.mux import check_key
 from swimring.service.handlers.declared_errors import raise_as_declared
-from swimring.service.handlers.endpoint import KeyResult, WithStreams
+from swimring.service.handlers.endpoint import KeyResult
 
 from .typed_calls import load_result
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Iterator
 
     from swimring.calls import Batch, CallSender, EventLoop, Nursery, OutgoingCall
     from swimring.identity import KeyLike
-    from swimring.service.handlers.endpoint import Caller, Endpoint
+    from swimring.service.handlers.endpoint import Endpoint
 
 K = TypeVar("K", bound="KeyLike")
 R = TypeVar("R")
-
-
-class _TypedCaller(Protocol):
-    """The methods of `TypedCaller`, whose module builds on this one."""
-
-    _call_for_batch: Callable[..., OutgoingCall]
-    _router_for: Callable[[None], CallSender]
-
-
-def batched_calls(
-    caller: Caller, endpoint: Endpoint[..., R], keys: list[K], args_of: Callable[[K], Any], kwargs: Mapping[str, Any]
-) -> BatchedCalls[K, R] | None:
-    """Prepare the calls for ``keys``; return None if each has to be made by `Caller.call`."""
-    # The class is asked, since a wrapper of the program may pass on each attribute, and has to see each call.
-    if len(keys) < 2 or isinstance(endpoint, WithStreams) or not hasattr(type(caller), "_call_for_batch"):
-        return None
-    typed = cast("_TypedCaller", caller)
-    try:
-        first_args = args_of(keys[0])
-        first = typed._call_for_batch(endpoint, keys[0], first_args, kwargs)
-        first.packed()
-    except Exception:  # noqa: BLE001 - `Caller.call` raises it again
-        return None
-    sender = typed._router_for(None)
-    if not may_be_batched(first) or sender.router_for_batches(once=endpoint.once) is None:
-        return None
-
-    def make_call(key: K) -> OutgoingCall:
-        args = args_of(key)
-        if args is not first_args or endpoint._check_call is not None:
-            return typed._call_for_batch(endpoint, key, args, kwargs)
-        call = first.copy(hops=0)  # the same arguments are encoded once
-        call.key = check_key(key)
-        call.within = first.within
-        return call
-
-    return BatchedCalls(keys, make_call, endpoint, sender, caller.event_loop)
 
 
 class BatchedCalls(Generic[K, R]):
     """The calls of one `ManyCalls.call_many`, or of a method of a recipe."""
 
     _nursery: Nursery
-    _stops: bool
 
     def __init__(
         self,
-        keys: list[K],
-        make_call: Callable[[K], OutgoingCall],
         endpoint: Endpoint[..., R],
+        make_call: Callable[[K], OutgoingCall],
         sender: CallSender,
         event_loop: EventLoop,
     ) -> None:
-        self._keys = keys
-        self._make_call = make_call
         self._endpoint = endpoint
+        self._make_call = make_call
         self._sender = sender
         self._event_loop = event_loop
         self._results: dict[K, KeyResult[R]] = {}
+        self._stops = False
         self._failure: Exception | None = None
         self._in_batches: dict[OutgoingCall, K] = {}
         """In the order of their sending, which is also that of their time limits."""
         self._answered: list[OutgoingCall] = []
         self._alone = 0
-        self._changed = self._event_loop.wakeup()
+        self._changed = event_loop.wakeup()
 
-    async def run(self, at_once: int, *, stops: bool) -> dict[K, KeyResult[R]]:
+    async def run(self, keys: list[K], at_once: int, *, stops: bool) -> dict[K, KeyResult[R]]:
         """Return the outcomes in the order of the keys. With ``stops``, raise the first error and cancel the rest."""
         self._stops = stops
-        keys = self._keys
         waiting = iter(keys)
         async with self._event_loop.nursery() as self._nursery:
             try:
                 while len(self._results) < len(keys):
-                    await self._send(waiting, at_once - len(self._in_batches) - self._alone)
+                    await self._send(islice(waiting, min(at_once, len(keys)) - len(self._in_batches) - self._alone))
                     if self._in_batches or self._alone:
                         await self._wait()
-                    self._take_answers()
             except BaseException:  # a cancellation: in the cancelled nursery, each call ends its handler
                 for call in list(self._in_batches):
                     self._resume(call)
@@ -113,9 +71,9 @@ class BatchedCalls(Generic[K, R]):
             raise self._failure
         return {key: self._results[key] for key in keys}
 
-    async def _send(self, waiting: Iterator[K], places: int) -> None:
+    async def _send(self, keys: Iterator[K]) -> None:
         calls: dict[OutgoingCall, K] = {}
-        for _, key in zip(range(places), waiting, strict=False):
+        for key in keys:
             try:
                 calls[self._make_call(key)] = key
             except Exception as error:  # noqa: BLE001 - it is the outcome of this key
@@ -136,28 +94,20 @@ class BatchedCalls(Generic[K, R]):
         self._answered.append(call)
 
     async def _wait(self) -> None:
-        """Wait until a call has ended, or the time limit of the oldest one is over."""
+        """Wait until a call has ended or the time limit of the oldest one is over, and see to those calls."""
         limit = next((call.own_deadline for call in self._in_batches), math.inf)
-        if limit == math.inf:
-            await self._changed.wait()
-            return
         with self._event_loop.scope(deadline=limit) as scope:
             await self._changed.wait()
-        if scope.cancelled_caught:
-            self._take_answers()
-            for call in [call for call in self._in_batches if call.own_deadline <= limit]:
-                self._resume(call)
-
-    def _take_answers(self) -> None:
-        answered = self._answered
-        self._answered = []
+        answered, self._answered = self._answered, []
         for call in answered:
             if call.value is NO_VALUE:
                 self._resume(call)
-                continue
-            key = self._in_batches.pop(call)
-            cast("Batch", call.batch).end(call)
-            self._load(key, call, call.value)
+            else:
+                cast("Batch", call.batch).end(call)
+                self._load(self._in_batches.pop(call), call, call.value)
+        if scope.cancelled_caught:
+            for call in [call for call in self._in_batches if call.own_deadline <= limit]:
+                self._resume(call)
 
     def _resume(self, call: OutgoingCall) -> None:
         batch = cast("Batch", call.batch)
