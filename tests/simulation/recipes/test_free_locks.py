@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from swimring._internal.version import PROTOCOL
+from swimring.client import connect
 from swimring.node import settings
 from swimring.recipes import Locks
 
@@ -46,6 +47,34 @@ async def test_no_member_gets_the_short_form_while_one_runs_the_previous_release
         assert commands == ["swimring.take"]
 
 
+class PreviousLocks(Locks):
+    def on(self, cmd, **options):
+        return super().on("swimring.unused" if cmd == "swimring.take" else cmd, **options)
+
+
+@pytest.mark.slow
+async def test_a_call_for_a_free_lock_outlasts_a_rollback_of_its_owner(cluster, monkeypatch):
+    locks, held = Locks("locks", replicas=0), []
+
+    async def never_answer(_request, _call_next):
+        await trio.sleep_forever()
+
+    async def hold():
+        async with locks.hold(caller.node, "door"):
+            held.append(await locks.holders(caller.node, "door"))
+
+    (new,) = await cluster.start(1, locks, middleware=[never_answer])
+    (caller,) = await cluster.start(1)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(hold)
+        await trio.sleep(1)
+        monkeypatch.setattr(settings, "PROTOCOL", PROTOCOL - 1)
+        await cluster.start(1, PreviousLocks("locks", replicas=0))
+        new.crash()
+    assert [len(holders) for holders in held] == [1]
+
+
 async def test_a_newcomer_does_not_get_a_free_lock_at_once_while_a_caller_with_a_ticket_is_on_its_way(cluster):
     locks, order = Locks("locks", replicas=0), []
 
@@ -79,6 +108,24 @@ async def test_a_caller_that_leaves_before_the_grant_arrives_releases_it(cluster
         async with locks.hold(owner.node, "door"):
             pytest.fail("the grant has arrived")
     await trio.sleep(0.1)
+    assert await locks.holders(owner.node, "door") == []
+
+
+@pytest.mark.parametrize("place", [{"replicas": 1}, {"durable": True}], ids=str)
+async def test_a_worker_that_is_stopped_before_the_grant_arrives_leaves_the_lock_free(cluster, place):
+    locks, stop = Locks("locks", **place), trio.CancelScope()
+
+    async def stop_at_the_grant(request, call_next):
+        answer = await call_next(request)
+        if request.message["cmd"] == "swimring.take":
+            stop.cancel()
+        return answer
+
+    (owner,) = await cluster.start(1, locks, middleware=[stop_at_the_grant])
+    with stop:
+        async with connect(str(owner.node.me.address)) as worker, locks.hold(worker, "door"):
+            pytest.fail("the grant has arrived")
+    await trio.sleep(1)
     assert await locks.holders(owner.node, "door") == []
 
 
