@@ -59,8 +59,9 @@ def measuring(answer):
         (lambda width, height: "try again" if width != height else f"side {width}", HALF_DONE),
         (lambda width, height: None if width != height else width, HALF_DONE),
         (lambda width, height: 0 if width != height else width, HALF_DONE),
+        (lambda width, height: None if width != height else {"side": width, "label": None}, HALF_DONE),
     ],
-    ids=["old beside new", "a new number", "a new word", "None", "0"],
+    ids=["old beside new", "a new number", "a new word", "None", "0", "None in place of an answer that has one"],
 )
 def test_an_answer_with_the_shape_of_the_serial_ones_is_no_refusal(answer, verdict):
     assert verdict_of(measuring(answer), "overlap at measure+3 #1 with call 2").startswith(verdict)
@@ -254,9 +255,67 @@ def test_a_wrong_result_after_the_retry_of_a_reminder_fails(once, verdict):
     assert outcome(billing(once=once), "refuse")[0] == verdict
 
 
+def test_a_wrong_result_after_the_retry_of_a_step_fails():
+    async def test(cluster):
+        flows, app = Workflows("letters"), Service("archive")
+        letters = []
+
+        @app.on("file", idempotent=True)
+        async def file(request: Request) -> None:
+            pass
+
+        async def post(step: Step) -> None:
+            letters.append("welcome")
+            await step.node.call(file, "ada")
+
+        @flows.workflow("greet")
+        async def greet(run: WorkflowRun) -> None:
+            await run.step(post)
+
+        node = await start(cluster, flows, app)
+        await greet.start(node, "one")
+        await greet.result(node, "one")
+        assert letters == ["welcome"]
+
+    assert outcome(test, "refuse at the call of archive file")[0] == "fails"
+
+
 def test_an_error_that_the_program_catches_only_warns_with_its_line():
     verdict, summary = outcome(billing(once=True, catches=True), "refuse")
     assert (verdict, "the program catches Unreachable at test_explored_keys.py:" in summary) == ("warns", True)
+
+
+@pytest.mark.parametrize("in_task", [False, True], ids=["call_many", "a task"])
+def test_a_fallback_that_calls_again_only_warns_without_a_try_around_the_call(in_task):
+    async def test(cluster):
+        app = Service("post")
+
+        @app.on("book", idempotent=True)
+        async def book(request: Request) -> None:
+            pass
+
+        async def ask(node, carrier):
+            await node.call(book, carrier)
+
+        async def is_booked(node, carrier):
+            if not in_task:
+                return (await node.call_many(book, [carrier]))[carrier].error is None
+            with suppress(ExceptionGroup):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(ask, node, carrier)
+                return True
+            return False
+
+        @app.on("ship")
+        async def ship(request: Request) -> str:
+            for carrier in "air", "road":
+                if await is_booked(request.node, carrier):
+                    return carrier
+            return "later"
+
+        assert await (await start(cluster, app)).call(ship, "parcel") == "air"
+
+    assert outcome(test, "refuse at the call of post book")[0] == "warns"
 
 
 # ------------------------------------------------------------------------------------------------------- lasting errors
@@ -355,6 +414,32 @@ def donating(*, sends):
 @pytest.mark.parametrize(("sends", "verdict"), [(False, "fails"), (True, "passes")])
 def test_all_answers_after_an_abandoned_call_are_as_if_it_was_never_sent_or_has_completed(sends, verdict):
     assert outcome(donating(sends=sends), "abandon at donate+4 #1", 2, is_strict=True)[0] == verdict
+
+
+@pytest.mark.parametrize("answer", [lambda count: count, lambda _: None], ids=["never sent", "completed"])
+def test_no_hour_is_simulated_if_the_answers_soon_fit_a_control(answer):
+    times = []
+
+    async def test(cluster):
+        app = Service("visits")
+        visits = []
+
+        @app.on("visit")
+        async def visit(request: Request) -> int | None:
+            times.append(trio.current_time() - began)
+            if answer(1):
+                await trio.sleep(0.01)
+            visits.append(request.key)
+            await trio.sleep(0.01)
+            return answer(len(visits))
+
+        began = trio.current_time()
+        node = await start(cluster, app)
+        assert [await node.call(visit, guest) for guest in ("ada", "bob")] == [answer(1), answer(2)]
+        assert len(visits) == 2
+
+    assert verdict_of(test, f"abandon at visit+{4 if answer(1) else 6} #1 with call 2") == "survived"
+    assert 45 < max(times) < 600
 
 
 # ----------------------------------------------------------------------------------- a call between a crash and a retry

@@ -53,7 +53,7 @@ The code marks each named case with ``# case:``. They have tests in ``test_searc
     refused request ``raise_for_status`` ends the test with a status such as 401             warns
     slow test       the waits alone fail the test, as one that measures its duration         undecided
     lost guest      the test counts on its own stream, which the fault has ended             undecided
-    unchecked fault the test ends before it could notice the fault                           not counted
+    unchecked fault the test ends before it could notice the fault                           shows nothing
     fallback        a call between services fails, and the answer changes                    warns
     half done       after a lost reply, some answers show the effect and others do not       warns
     paused callee   a pause or crash fails such a call, and a clean fallback follows         warns

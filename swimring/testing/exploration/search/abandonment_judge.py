@@ -24,7 +24,7 @@ from .verdicts import Evidence, Judgement, judge_run
 
 if TYPE_CHECKING:
     from .runs import Run, RunTrial, Serial, Trial
-    from .script import Script, Step
+    from .script import Script
 
 _DAY: Final = 86_400.0
 _LONGER_GAPS: Final = 3 * _DAY, 400 * _DAY
@@ -41,6 +41,13 @@ class Controls(SerialOrders):
         never_sent = pair._replace(order=("partner", "again"), gap=trial.gap)
         self._orders = [never_sent, never_sent._replace(order=("first", "partner", "again"))]
 
+    def explain_early(self, short: Run) -> bool:
+        """Return whether a control with the gap of ``short`` fits it, and nothing has to end in a longer gap."""
+        found = outcome_of(short)
+        is_served = (self._pair.partner.id, plain(self._pair.partner.answer)) in found.items()
+        orders = self._orders if is_served else self._orders[:1]  # a leak can look like the lease of a completed step
+        return any(not self._differences(order._replace(gap=short.trial.gap), found) for order in orders)
+
     def explain_partner(self, run: Run) -> bool:
         """Return whether the partner has got the answer that it gets in one of the controls."""
         partner = self._pair.partner.id
@@ -53,16 +60,16 @@ def judge_abandonment(trial: Trial, run_trial: RunTrial, script: Script, control
     short = run_trial(trial.with_gap(min(RECOVERS_WITHIN, trial.gap)))
     if short.injection_error is not None or not short.has_had_all_faults:
         return judge_run(short)
-    if not short.errors:
+    if not short.errors or controls.explain_early(run_trial(short.trial.prompted(script))):
         return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
-    if _works_late_in_gap(short):
+    if short.timeline.last_work_in_gap > short.timeline.recovered - short.trial.gap / 2:  # a poller is at work
         return judge_run(short, Evidence.CLEANUP_MAY_FOLLOW)
     latest = run_trial(trial.prompted(script))
     if controls.match(outcome_of(latest)):
         return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
     is_served = controls.explain_partner(latest)
     for gap in _LONGER_GAPS:
-        if not _has_idle_gap(latest):
+        if latest.timeline.longest_skip < latest.trial.gap / 4:  # with such timers, a longer gap could take hours
             return judge_run(short, Evidence.CLEANUP_MAY_FOLLOW)
         # At last give the partner longer, too: it may take a permit over after a time-out.
         longer = trial.with_gap(gap, answers_within=HANGS_AFTER) if gap == _LONGER_GAPS[-1] else trial.with_gap(gap)
@@ -72,22 +79,7 @@ def judge_abandonment(trial: Trial, run_trial: RunTrial, script: Script, control
     shown = run_trial(trial)  # a report has this run, because a replay repeats it
     if not shown.errors:
         return judge_run(shown, Evidence.NOTHING_LEFT_BEHIND)
-    is_blocked = _has_no_answer(shown, partner) and _has_no_answer(latest, partner)  # case: leaked permit
+    is_blocked = all(run.hang and partner.id not in run.answers for run in (shown, latest))  # case: leaked permit
     # A test that fails in a control, too, expects its own order. It would also fail by a harmless gap in its numbers.
     is_certain = is_blocked or (is_served and controls.pass_test(orders=1))
     return judge_run(shown, Evidence.LEFT_BEHIND if is_certain else Evidence.MAYBE_LEFT_ON_PURPOSE)
-
-
-def _works_late_in_gap(run: Run) -> bool:
-    """Return whether the user's code has run in the second half of the gap, as a poller does."""
-    middle = run.timeline.recovered - run.trial.gap / 2
-    return run.timeline.last_work_in_gap > middle
-
-
-def _has_idle_gap(run: Run) -> bool:
-    """Return whether a quarter of the gap had no timer at all. Otherwise a longer one could take hours to run."""
-    return run.timeline.longest_skip >= run.trial.gap / 4
-
-
-def _has_no_answer(run: Run, step: Step) -> bool:
-    return bool(run.hang) and step.id not in run.answers

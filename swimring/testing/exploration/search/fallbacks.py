@@ -21,8 +21,9 @@ from .answers import unordered
 from .faults import CALL, FAILED_OR_LATE, REPLY, Effect, Kind, PointFault
 from .kinds.passages import catches_errors
 from .runs import Trial
+from .script import Caller
 from .serial_orders import outcome_of
-from .symptoms import reports_fault
+from .symptoms import has_left_program, reports_fault
 from .verdicts import Evidence, Verdict, judge_run
 
 if TYPE_CHECKING:
@@ -52,6 +53,8 @@ def _is_retried_unseen(run: Run, script: Script) -> bool:
     step = script.passage_of(fault).step
     if fault.kind not in {Kind.REFUSE, Kind.LOSE, Kind.OUTAGE} or step is None or catches_errors(run.passage.site):
         return False
+    if run.passage.site.caller is Caller.SERVICE and not any(map(has_left_program, run.aftermath.uncaught_errors)):
+        return False  # the program itself has called again, as after a failure that `call_many` has returned
     if fault.kind is Kind.OUTAGE:
         # So long a delay may rightly let something expire, or show to another call. But old work must not undo newer.
         newer = script.step(fault.until) if fault.until else None

@@ -156,7 +156,7 @@ class SerialOrders:
         usual = shape(*(outcome[own] for outcome in outcomes if own in outcome))
         usual |= shape(*(outcome.get(other) for outcome in outcomes)) - COMMON_VALUES
         words = shape(found[own])
-        if not words or not words <= {*usual, "-#"} or step.method == "open":
+        if not found[own] or not words <= {*usual, "-#"} or step.method == "open":
             return True
         targets = {(call.handler[0], call.key) for call in self._calls if call.step == step.number} - {step.target}
         if len(targets) > 1:  # nothing isolates the calls of several keys
