@@ -8,6 +8,7 @@ A working state is invalid if no write can store it, because its type or its siz
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,8 @@ from swimring.errors import Overloaded, OwnershipLost
 
 if TYPE_CHECKING:
     from .open_state import OpenState
+
+_log = logging.getLogger("swimring.ownership")
 
 
 def hand_off_changes(working: OpenState) -> None:
@@ -25,20 +28,24 @@ def hand_off_changes(working: OpenState) -> None:
         the key has                       the hand-off       because
         a pending state, or starts        rolls back first   an error would lose them together with the invalid state
         a known reason to be invalid      rolls back first   only that checks the size, and the records of a missing key
-        neither                           raises             the last commit has all that could be saved
+        neither                           fails              the last commit has all that could be saved
 
-    Raises the errors of a commit, and that of an invalid state which is not rolled back. The caller logs them.
+    A failure is only logged: the next owner gets the last commit.
     """
     log = working.log
     has_pending_state = log.is_pending and bool(log.last)
     has_work_to_lose = has_pending_state or bool(log.starts)
     needs_check = working.may_be_invalid or working.is_missing
-    if has_work_to_lose or needs_check:
-        state = log.take_final(working.roll_back_if_invalid)
-    else:
-        state = log.take_final(working.encode_or_reject)
-    if state is not None:
-        working.lease.backend.hand_off(working.lease, working.prepare_content(state))
+    try:
+        if has_work_to_lose or needs_check:
+            state = log.take_final(working.roll_back_if_invalid)
+        else:
+            state = log.take_final(working.encode_or_reject)
+        if state is not None:
+            working.lease.backend.hand_off(working.lease, working.prepare_content(state))
+    except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
+        text = "the state of %s was not handed off after its last checkpoint: %r"
+        _log.warning(text, working.lease, error, extra={"event": "handoff.failed"})
 
 
 def hand_off_reminders(working: OpenState) -> None:
