@@ -127,9 +127,9 @@ async def test_keys_that_are_full_of_sent_calls_roll_and_use_their_reserve_only_
             await mesh.call(full_senders.fill, key, size)
             assert not await may_use_reserve(mesh, key)
 
-    async def deliver(mesh):
+    async def deliver(mesh, *, paid_before=0):
         gate.touch()
-        await wait_for(mesh, [*full, "row/bank"], lambda total: total == 0)
+        await wait_for(mesh, [*full, "row/bank"], lambda total: total == paid_before)
         gate.unlink()
 
     async with open_bank(tmp_path) as bank:
@@ -142,10 +142,12 @@ async def test_keys_that_are_full_of_sent_calls_roll_and_use_their_reserve_only_
             await mesh.wait_ring("wallets", nodes=1)
             assert all([await may_use_reserve(mesh, key) for key in full])
             await deliver(mesh)
+        # The kill may come before the joining node has a copy of this key, of which the new node has the only one.
+        del full[next(key for key in full if key.startswith("copy/"))]
         old = await bank.start(previous, program=full_senders)
         async with connect(await new.wait_address(), cluster="wallets") as mesh:
             await fill_keys_of(mesh, "n1", {"row": 0, "copy": 100_000})
         await kill(new)
         async with connect(await old.wait_address(), cluster="wallets") as mesh:
-            await deliver(mesh)
+            await deliver(mesh, paid_before=6)
             assert await mesh.call(full_senders.show, "row/bank") == 2 * 6 + 1_000 + 5

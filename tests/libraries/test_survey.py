@@ -6,9 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swimring import ConfigError, LocalProtocolError, Serializer
-from tests.compatibility.drawn_classes import without_set_notes
-from tests.compatibility.drawn_writes import without_class_notes
+from swimring import ConfigError, LocalProtocolError, Serializer, codec
 from tests.support.suite.installed_libraries import needs
 from tests.support.values.library_survey import is_same, public_types, values_of
 
@@ -42,6 +40,19 @@ That release notes neither set fields nor classes, so the comparison leaves thos
 """
 
 
+def without_notes(wire):
+    if type(wire) is bytes and b"$members" in wire:
+        return codec.encode(without_notes(codec.decode(wire)))
+    if type(wire) is list:
+        return [*map(without_notes, wire)]
+    if type(wire) is not dict:
+        return wire
+    rest = {name: without_notes(item) for name, item in wire.items()}
+    if "$members" in rest:
+        rest["$members"] = [text for text in rest["$members"] if not text.startswith(("set ", "class "))]
+    return {name: item for name, item in rest.items() if name != "$members" or item}
+
+
 @pytest.mark.parametrize("module", [pytest.param(one, marks=needs(one.partition(".")[0])) for one in VALUES_BACK])
 def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module):
     digests = {}
@@ -56,7 +67,7 @@ def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module
                 refusals.append((name, str(error)))
             else:
                 assert is_same(value, serializer.load(raw)), name
-                digests[f"{name} {index}"] = sha256(without_class_notes(without_set_notes(raw))).hexdigest()[:8]
+                digests[f"{name} {index}"] = sha256(without_notes(raw)).hexdigest()[:8]
     assert [(name, text) for name, text in refusals if name not in REFUSED or REFUSED[name] not in text] == []
     assert len(digests) >= VALUES_BACK[module]
     released = json.loads(RELEASED.read_text())[module]

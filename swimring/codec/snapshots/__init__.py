@@ -22,3 +22,5 @@ Case by case:
     nearly all pieces change at once     they are dropped, and the state is encoded whole for some changes
     a container of scalars               it has no pieces: to compare its items would take as long as to convert them
 """
+
+__all__: list[str] = []
