@@ -3,15 +3,12 @@
 from contextlib import asynccontextmanager
 
 import httpx
-import pytest
 import trio
 
 from tests.compatibility.conftest import ROOT
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment, started
-
-pytestmark = pytest.mark.release
 
 TILL = """
 from typing import Annotated

@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 
-import pytest
 import trio
 
 from examples.likes import app, like
@@ -11,8 +10,6 @@ from tests.support.databases.tcp_postgres import tcp_postgres
 from tests.support.suite.hanging import HANGS
 
 __all__ = ["tcp_postgres"]
-pytestmark = pytest.mark.release
-
 POSTS, FANS, LIKES = 10, 4, 10
 
 
