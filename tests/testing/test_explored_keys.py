@@ -354,7 +354,6 @@ def test_a_step_that_raises_for_ever_fails_with_its_line_but_a_lease_may_end(lea
     assert "swimring_accept" not in summary
 
 
-@further
 def test_a_run_that_a_crash_makes_stuck_fails():
     async def test(cluster):
         flows, app = Workflows("draws"), Service("tickets")
