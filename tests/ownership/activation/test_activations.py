@@ -46,6 +46,7 @@ async def test_an_idle_key_has_few_objects_that_the_garbage_collector_visits(
             await a.ownership.run(owned, f"k{number}", do_nothing)
         await trio.testing.wait_all_tasks_blocked()
         gc.collect()
+        gc.collect()  # the collector may need a second pass to stop tracking a tuple that contains another
         assert len(gc.get_objects()) - before < 6 * KEYS
 
 
