@@ -57,5 +57,5 @@ def test_hosts_count_only_if_one_is_shared_no_zones_apply_and_all_members_tell_t
     assert zones_of("a", "a", "b") == zones_of("a", "a", "b", zones=("x", "y", "")) == "aab"
     assert zones_of("a", "a", "b", zones="xyy") == "xyy"
     assert zones_of("a", "a", "b", zones="xxx") == "aab"  # also after the loss of the other zone
-    assert zones_of("a", "a", "b", zones="xxx", levels=(16, 6, 16)) == ""
-    assert zones_of("a", "b", "c") == zones_of("a", "a", "a") == zones_of("a", "a", "b", levels=(16, 6, 16)) == ""
+    assert zones_of("a", "a", "b", zones="xxx", levels=(16, 0, 16)) == ""
+    assert zones_of("a", "b", "c") == zones_of("a", "a", "a") == zones_of("a", "a", "b", levels=(16, 0, 16)) == ""
