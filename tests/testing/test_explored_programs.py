@@ -302,13 +302,13 @@ def office(*second_order):
     return test
 
 
-BETWEEN_LOCKS = "overlap at the call of devices ticket from use+2 #2 with call 2"
+BETWEEN_LOCKS = "overlap at the call of devices swimring.take from use+2 #2 with call 2"
 
 
 @pytest.mark.slow
 def test_opposite_locks():
     summary = summary_of(office("printer", "scanner"), only=BETWEEN_LOCKS)
-    assert summary.startswith("fails with an overlap of two calls at the call of devices ticket")
+    assert summary.startswith("fails with an overlap of two calls at the call of devices swimring.take")
     assert "the two calls wait for each other" in summary
 
 
