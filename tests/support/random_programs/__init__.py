@@ -12,6 +12,6 @@ Most faults sit where two features cross, and tests that are written one by one 
                     They also have resources, state objects that these keep, and tasks that outlive their handlers
     state_types.py  the classes of their states
 
-Not drawn: cycles of calls, partitions of keys in memory, full memory, wrong clocks, deploys, and bodies of workflows.
+Not drawn: cycles of calls, partitions of keys in memory, wrong clocks, deploys, and bodies of workflows.
 The model finds a key that expires too early, but not one that expires too late.
 """

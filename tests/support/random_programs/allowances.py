@@ -21,6 +21,7 @@ class Allowance(Enum):
         "It excludes streams that follow a key, and handlers with `confirmed=False`.",
     )
     REMINDER_RUNS_AGAIN = "state.md", "A reminder runs at least once."
+    FULL_MEMORY = "state.md", "a checkpoint that grows a state raises `Overloaded`; no stored state is dropped"
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
         "state.md",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from swimring import CallError, HandlerFailed, NodeClosed, OwnershipLost, issue_certificate
+from swimring import CallError, HandlerFailed, NodeClosed, Overloaded, OwnershipLost, StateMemoryFull, issue_certificate
 from swimring.cli.data import state as state_commands
 from swimring.cli.data.state_client import StateClient
 from swimring.testing import open_sim_cluster, run_simulation
@@ -174,6 +174,9 @@ class _Scenario:
     def _may_fail(self, job, error):
         if self.program.faults:
             return Allowance.FAILS_IN_A_FAULT in self.application.allowed
+        if isinstance(error, (Overloaded, StateMemoryFull)):  # the small memory, which makes keys rest, can fill up
+            is_full = any(one.node.me.metadata.serving_state.scarce for one in self.nodes)
+            return is_full and Allowance.FULL_MEMORY in self.application.allowed
         if isinstance(error, OwnershipLost):
             return job.attempts[-1].is_older_than_a_deletion()
         return isinstance(error, HandlerFailed) and any(step.do == "spoil" for step in job.handler.steps)

@@ -127,7 +127,7 @@ def _apply(key, part):
             case ("returns",):
                 key.reminders -= {part.reminder}
         key.since_deletion = key.since_deletion | {step[0]} if key.deleter else frozenset()
-        if "forget" in key.since_deletion and key.since_deletion & {"add", "append", "put", "erase"}:
+        if "forget" in key.since_deletion and key.since_deletion & {"add", "append", "put"}:  # nothing is left to erase
             key.deleter = ""
     key.may_be_listed |= not part.is_read
     if part.attempt_tick < math.inf and part.end < math.inf:
