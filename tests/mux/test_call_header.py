@@ -183,3 +183,12 @@ def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):
     header = CallHeader("s", "c", "k", traceparent=traceparent, once=once)
     arrived, _ = split_request(header.to_bytes())
     assert (arrived, repr(arrived.once)) == (header, repr(once))
+
+
+@pytest.mark.parametrize("later", [[], ["of a later version"]])
+def test_an_id_that_travels_alone_has_the_bytes_of_any_extension_and_keeps_later_items(later):
+    call_id = [b"c" * 8, 2**62, 0, None, False, b"", b"p" * 8, False, False, b"s" * 8, *later]
+    message = with_extension([[], None, 0, None, [], call_id])
+    header, _ = split_request(message)
+    assert header.once == TwofoldCallId(caller=b"c" * 8, number=2**62, place=b"p" * 8, second_place=b"s" * 8)
+    assert header.to_bytes() == message
