@@ -14,7 +14,7 @@ each line, and `valid` a validator in each line.
 A figure is the processor time of the caller, the nodes and the database server together, as the median of the rounds.
 A virtual machine can run at half its speed for a whole row. With --passes the rows take turns, and the least counts.
 swimring has TLS and metrics, and each call a time limit. The peers have only the time limit, and a write that they
-repeat counts twice. The rate at the end is by the wall clock. casty needs Python 3.12.
+repeat counts twice. The rates at the end are by the wall clock. casty needs Python 3.12.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -27,6 +27,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -98,12 +99,27 @@ def print_table(rows, plan, postgres, released, passes):
 
 
 def print_rates(postgres):
-    plan = Plan(states=["valid1k"], at_once=[64], meter=wall_time, rounds=1, calls=1920)
-    seconds = {"durable": [], "psycopg": []}
-    for system in [*seconds] * 3:
-        seconds[system] += measure(Row(system, "write"), plan, postgres)
-    ours, theirs = (1 / statistics.median(each) for each in seconds.values())
-    print(f"\ndurable writes of valid1k a second, 64 at once: swimring {ours:,.0f}, psycopg {theirs:,.0f}")
+    """Print the median rate of three long runs, with the processor time of that same run."""
+
+    def measure_run(system):
+        costs = []
+
+        @contextmanager
+        def both_times(report, server):
+            with processor_time(costs.append, server), wall_time(report, server):
+                yield
+
+        plan = Plan(states=["valid1k"], at_once=[64], meter=both_times, rounds=1, calls=1920, has_timers=True)
+        [seconds] = measure(Row(system, "write"), plan, postgres)
+        return 1 / seconds, costs[0] / plan.calls
+
+    runs = {"durable": [], "psycopg": []}
+    for system in [*runs] * 3:
+        runs[system].append(measure_run(system))
+    print("\n| writes of valid1k, 64 at once | a second | ms each | busy cores |\n|---|---:|---:|---:|")
+    for system, found in runs.items():
+        rate, cost = statistics.median_low(found)
+        print(f"| {system} | {rate:,.0f} | {cost * 1000:.2f} | {rate * cost:.1f} |")
 
 
 def main():

@@ -77,6 +77,8 @@ class Plan:
     rounds: int
     calls: int
     """The calls of one round. Each task makes at least one."""
+    has_timers: bool = False
+    """Whether the clock of the nodes runs while they are measured."""
 
     async def measure(self, row, call_all, server, *, before_round=None):
         """Return the median cost of a call for each state and each number of tasks.

@@ -9,7 +9,7 @@ from swimring.net import SystemHost
 from swimring.node.watches.loop_watch import LoopWatch
 from swimring.observe.metrics import Metrics
 
-from .rounds import TIME_LIMIT, wall_time
+from .rounds import TIME_LIMIT
 from .states import STATES, count_of, incremented
 
 SYSTEMS = {"memory": {"replicas": 0}, "replicated": {"replicas": 1}, "durable": {"durable": True}}
@@ -98,7 +98,7 @@ async def measure_nodes(row, plan, clock, url, server):
             for node in first, second, caller:
                 await node.wait_ring(app, nodes=2)
             await call_all(row.action, app.name, ["abcdef"])  # dials the connections, and generates the converters
-        if plan.meter is not wall_time:
+        if not plan.has_timers:
             clock.rate = 1e-4  # or a slow meter and a busy machine would add the work of timers
         await skip_time(clock, RING_AGE if row.keys in ("closed", "new") else 1)
         try:
