@@ -182,6 +182,17 @@ async def check_retries(node):
         assert await read_book(node, run_id) == items
 
 
+async def check_reserve(node):
+    [_header, *lines, _count] = map(json.loads, (await run_command(node, "export", "mailer")).splitlines())
+    [calls] = [line["reminders"] for line in lines if line["key"] == "outbox"]
+    assert len(calls) == shop.IN_RESERVE
+
+
+async def check_repeated_call(node):
+    await shop.shipped.send(node, "repeated", "by post")
+    assert await shop.ticket.result(node, "repeated") == ("seat 7", "by post")
+
+
 async def check_all(node, minor, *, has_saved_answers=True):
     await check_values(node, minor)
     await check_keys(node, minor)
@@ -194,6 +205,10 @@ async def check_all(node, minor, *, has_saved_answers=True):
         await check_receipts(node)
         await check_error_texts(node)
         await check_retries(node)
+    if minor >= 17:
+        await check_reserve(node)
+        await check_repeated_call(node)
+        assert [await shop.post_entry(node, item) for item in (5, 6)] == [1, 400]
 
 
 @pytest.mark.quick
@@ -225,6 +240,14 @@ async def check_starts(storage):
             await start_and_stop(shop.make_carts(durable=True), storage=storage, join=[str(old.me.address)])
 
 
+async def check_numbers_in_layouts(storage):
+    with pytest.raises(ConfigError, match="keep PAID = 2"):
+        await start_and_stop(shop.make_parcels(statuses=("OPEN", "HELD", "PAID"))[0], storage=storage)
+    with pytest.raises(ConfigError, match="width"):
+        await start_and_stop(shop.make_parcels(sides=("height", "width"))[0], storage=storage)
+    await start_and_stop(shop.make_parcels()[0], storage=storage)
+
+
 async def check_idempotency_key(node):
     """An export lacks this answer, since its key has no receipts."""
     async with shop.news.subscribe(node, "order/7/#") as messages:
@@ -234,6 +257,8 @@ async def check_idempotency_key(node):
 
 
 async def check_database(storage, minor):
+    if minor >= 17:
+        await check_numbers_in_layouts(storage)
     if minor >= 16:
         await check_starts(storage)
         async with open_shop(storage, paused=True) as node:

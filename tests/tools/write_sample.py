@@ -1,4 +1,4 @@
-"""Let a release write its sample of stored data: ``python -m tests.tools.write_sample 0.16 COMMIT``.
+"""Let a release write its sample of stored data: ``python -m tests.tools.write_sample 0.17 COMMIT``.
 
 It needs PostgreSQL and MongoDB on the PATH. tests/compatibility/samples/README.md describes the files. This file also
 runs with the package of that release, so the functions import what only one side has.
@@ -109,6 +109,10 @@ async def write_layouts(storage):
     async with open_node(flows, storage=storage, **SETTINGS) as node:
         await bill.start(node, "first")
         await bill.result(node, "first")
+    if shop.RELEASE >= 17:
+        app, pay = shop.make_parcels()
+        async with open_node(app, storage=storage, **SETTINGS) as node:
+            await node.call(pay, "first")
 
 
 async def run_in_a_blog(storage):
@@ -163,6 +167,17 @@ async def leave_calls_half_done(node):
             await node.repeated_as(f"fill {number}").call(shop.fill, key)
 
 
+async def repeat_a_failed_call(node):
+    from swimring.recipes import RunFailed
+    from tests.support.releases import stored_shop as shop
+
+    await shop.ticket.start(node, "repeated")
+    with suppress(RunFailed):
+        await shop.ticket.result(node, "repeated")
+    shop.tariffs.append("seat 7")
+    await shop.orders.retry(node, "repeated")
+
+
 async def write_the_rest(storage):
     from swimring import open_node
     from tests.support.releases import stored_shop as shop
@@ -198,6 +213,12 @@ async def write_the_rest(storage):
             await shop.order.result(node, "done")
         if shop.RELEASE >= 15:
             await shop.speech.start(node, "failing")
+        if shop.RELEASE >= 17:
+            await repeat_a_failed_call(node)
+            await node.call(shop.order_mails, "office")
+            await shop.post_entry(node, 5)
+            for number in range(2):  # so the answer and the place of that request become receipts
+                await node.repeated_as(f"fill {number}").call(shop.fill, "web")
         if shop.RELEASE >= 16:
             await leave_calls_half_done(node)
         await node.call(shop.close_account, "gone")

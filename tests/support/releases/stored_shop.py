@@ -15,6 +15,8 @@ from typing import Annotated, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import fastapi
+import httpx
 import pydantic
 import trio
 
@@ -328,6 +330,20 @@ def make_carts(*, durable):
     return recipes.KeyValue("carts", int, durable=durable, replicas=1)
 
 
+def make_parcels(statuses=("OPEN", "PAID"), sides=("width", "height")):
+    """Return a service whose state has a numbered enum and a tuple, and its handler that stores one."""
+    status, size = Enum("Status", statuses), NamedTuple("Size", [(side, int) for side in sides])
+    parcel = make_dataclass("Parcel", [("status", status | None, None), ("size", size | None, None)])
+    app = Service("parcels")
+    parcels = app.own_keys(parcel, durable=True)
+
+    @app.on("pay", once=True)
+    async def pay(request: Request) -> None:
+        parcels.of(request).state = parcel(status.PAID, size(1, 2))
+
+    return app, pay
+
+
 async def send_news(node, topic):
     """Publish as a page does, with the same idempotency key each time."""
     await node.request({"ns": "news", "cmd": "send", "topic": topic, "payload": "paid", "idempotency_key": "1"})
@@ -465,3 +481,47 @@ if RELEASE >= 16:
     @refunds.workflow("retried")
     async def retried(run: recipes.WorkflowRun, name: str) -> None:
         await run.step(RETRIED[name])
+
+
+if RELEASE >= 17:
+    from swimring import asgi
+
+    IN_RESERVE = 1_005
+    """The calls that wait in one key, which is more than a key without a reserve has."""
+    mailer, absent = Service("mailer"), Service("absent")
+    outboxes = mailer.own_keys(int, durable=True, sends=True)
+    services += [mailer]
+    tariffs = []
+    """Only the writer fills it, between two attempts, so a reader must find the result in the journal."""
+
+    @absent.on("deliver", once=True)
+    async def deliver(request: Request, number: int) -> None:
+        pass
+
+    @mailer.on("order", once=True)
+    async def order_mails(request: Request) -> None:
+        await outboxes.of(request).send(send_mails, "outbox")
+
+    @mailer.on("send", once=True)
+    async def send_mails(request: Request) -> None:
+        for number in range(IN_RESERVE):
+            await outboxes.of(request).send(deliver, "inbox", number)
+
+    @till.on("issue", once=True)
+    async def issue(request: Request) -> str:
+        if not tariffs:
+            raise KeyError("tariff")
+        return tariffs[0]
+
+    @orders.workflow("ticket")
+    async def ticket(run: recipes.WorkflowRun) -> tuple[str, str]:
+        return await run.call(issue, "tickets"), await run.wait(shipped)
+
+    async def post_entry(node, item):
+        """Enter an item as a page does, with the same ``Idempotency-Key`` each time; return the answer or status."""
+        web = fastapi.FastAPI()
+        web.include_router(asgi.routes(enter))
+        web.state.swimring = node
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://shop") as client:
+            answer = await client.post("/till/enter?key=web", json={"item": item}, headers={"Idempotency-Key": "1"})
+        return answer.json() if answer.is_success else answer.status_code
