@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring._internal.value_class import value_class
+from swimring.codec import blame_notes
 from swimring.errors import LocalProtocolError
 from swimring.state import MAX_STATE_BYTES, for_handlers, of_outbox, size_of_reminders
 
@@ -54,11 +55,15 @@ def open_state(
 def too_large(state_size: int, reminders: Reminders) -> LocalProtocolError:
     """Return the error for a state that no write can store together with its reminders."""
     found = f"a state of {state_size} bytes"
-    own_size = size_of_reminders(for_handlers(reminders))
+    own = for_handlers(reminders)
+    own_size = size_of_reminders(own)
     if own_size:
         found += f", and reminders of {own_size}"
-    if state_size + own_size > MAX_STATE_BYTES:
-        problem = f"; at most {MAX_STATE_BYTES} are stored: keep what grows in records(), or spread it over more keys"
+    if (excess := state_size + own_size - MAX_STATE_BYTES) > 0:
+        # The notes count here: release 0.16 refuses each write of a key that has more.
+        advice = blame_notes([reminder.data for reminder in own], excess=excess)
+        problem = f"; at most {MAX_STATE_BYTES} are stored"
+        problem += advice or ": keep what grows in records(), or spread it over more keys"
     else:
         waiting = of_outbox(reminders)
         problem = f", does not fit beside {len(waiting)} sent calls of {size_of_reminders(waiting)} bytes: "

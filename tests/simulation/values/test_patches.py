@@ -1,15 +1,18 @@
 """A model keeps the fields that were set to their defaults, whichever way it takes to a handler."""
 
+from dataclasses import dataclass
 from datetime import date
 from typing import Annotated
 
 import pytest
 import trio
-from pydantic import create_model
+from pydantic import BaseModel, create_model
 
-from swimring import Reminder, Request, Serializer, Service, Stored, upgrade
-from swimring.codec import counted_size, decode, encode
-from swimring.recipes import WorkflowRun, Workflows
+from swimring import Reminder, Request, Serializer, Service, Stored, SwimringError, upgrade
+from swimring.codec import blame_notes, counted_size, decode, encode
+from swimring.recipes import Topics, WorkflowRun, Workflows
+from swimring.recipes.workflows.operations.effect import Stuck, encode_result
+from swimring.recipes.workflows.run_state import MAX_STEP_RESULT
 from swimring.testing import open_sim_cluster, run_simulation
 
 
@@ -121,3 +124,84 @@ async def test_the_notes_do_not_count_against_the_limits_of_a_run(cluster):
 )
 def test_a_limit_ignores_only_so_many_notes_of_set_fields(row, rows, counted):
     assert counted_size([encode([row] * rows)], limit=100) == counted
+
+
+class Row(BaseModel):
+    phone: str | None = None
+
+
+@dataclass
+class PlainRow:
+    phone: str | None = None
+
+
+TOO_MANY = 23_000
+"""Rows of 184 kB, with 368 kB of notes."""
+REMEDY = "only note that fields of models were set to their defaults: leave these fields unset, or use dataclasses"
+REMEDIES = pytest.mark.parametrize("mended", [Row(), PlainRow()], ids=["unset", "dataclass"])
+
+
+@pytest.mark.slow
+async def test_the_notes_do_not_count_against_the_limit_of_a_payload(cluster):
+    news = Topics("news", list[Row])
+    [one] = await cluster.start(1, news)
+    counts = [2600, 2600, 2600, 8000, 8000, 1]  # 24 bytes each, of which 8 count
+    async with news.subscribe(one.node, "a") as messages, trio.open_nursery() as nursery:
+        for count in counts:
+            nursery.start_soon(news.publish, one.node, "a", [Row(phone=None)] * count)
+        payloads = [(await anext(messages)).payload for _ in counts]
+    assert sorted(map(len, payloads)) == sorted(counts)
+    assert {"phone"} == payloads[0][0].model_fields_set
+    with pytest.raises(ValueError, match=r"at most 65536 bytes, not \d+$"):
+        await news.publish(one.node, "a", [Row(phone=None)] * 8200)
+
+
+@pytest.mark.slow
+@REMEDIES
+@pytest.mark.parametrize("way", ["remind", "send"])
+async def test_a_reminder_that_is_too_large_by_its_notes_names_the_remedy(cluster, way, mended):
+    app, seen = Service("users"), []
+    users = app.own_keys(int, durable=True, sends=True)
+    rows = [Row(phone=None)] * TOO_MANY
+
+    async def count(request: Request, reminder: Reminder[list[Row]]) -> None:
+        seen.append(len(reminder.data))
+
+    async def count_mended(request: Request, reminder: Reminder[list[type(mended)]]) -> None:
+        seen.append(len(reminder.data))
+
+    users.on_reminder("Row", once=True)(count)
+    users.on_reminder("mended", once=True)(count_mended)
+
+    @app.on("take", once=True)
+    async def take(request: Request, rows: Annotated[list[Row], Stored], plain: list[PlainRow]) -> None:
+        seen.append(len(rows) + len(plain))
+
+    @app.on("begin", once=True)
+    async def begin(request: Request, name: str) -> None:
+        own = users.of(request)
+        own.state = 1
+        if way == "remind":
+            await own.remind(name, after=1, data=rows)
+        else:
+            await own.send(take, "other", *((rows, []) if isinstance(rows[0], Row) else ([], rows)))
+
+    [one] = await cluster.start(1, app)
+    with pytest.raises(SwimringError, match=REMEDY):
+        await one.node.call(begin, "k", "Row")
+    rows = [mended] * TOO_MANY
+    await one.node.call(begin, "k", "mended")
+    await trio.sleep(2)
+    assert seen == [TOO_MANY]
+
+
+@REMEDIES
+def test_a_result_of_a_step_that_is_too_large_by_its_notes_names_the_remedy(mended):
+    with pytest.raises(Stuck, match=REMEDY):
+        encode_result(Serializer(list[Row]), [Row(phone=None)] * TOO_MANY, most=MAX_STEP_RESULT)
+    assert encode_result(Serializer(list[type(mended)]), [mended] * TOO_MANY, most=MAX_STEP_RESULT).value
+
+
+def test_notes_are_not_blamed_for_other_bytes():
+    raw = encode([{"a": None, "$members": ["set *"]}] * 10)
+    assert [bool(blame_notes([raw, raw[:-1]], excess=excess)) for excess in (160, 161)] == [True, False]
