@@ -18,6 +18,8 @@ from swimring import Request, Service, asgi
 from swimring.asgi.generated_routes.result_route import ResultRoute
 from swimring.asgi.program_state import publish
 from swimring.ownership.deduplication import answers
+from swimring.recipes import Topics
+from swimring.state.deduplication import table
 from tests.support.web.asgi_program import RunningProgram
 
 pytestmark = pytest.mark.slow
@@ -125,11 +127,11 @@ def places_of_0_16(route, name, sent):
 
 
 class Till:
-    """A durable sum, with a route for signed-in users and one for everybody."""
+    """A sum, by default durable, with a route for signed-in users and one for everybody."""
 
-    def __init__(self):
+    def __init__(self, **kept):
         self.app, self.web = Service("till"), FastAPI()
-        sums = self.app.own_keys(int, durable=True)
+        sums = self.app.own_keys(int, **(kept or {"durable": True}))
 
         @self.app.on("add", once=True)
         async def add(request: Request, coins: int, user: str = "") -> int:
@@ -151,8 +153,8 @@ class Till:
         return answer.json if answer.status == 200 else answer.status
 
 
-async def open_till(cluster):
-    till = Till()
+async def open_till(cluster, **kept):
+    till = Till(**kept)
     (front,) = await cluster.start(1)
     await cluster.start(1, till.app)
     await cluster.settled()
@@ -194,3 +196,50 @@ async def test_a_request_stays_protected_beside_release_0_16(cluster, monkeypatc
         assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
         assert await till.add("given", "a", 1, "ada, seen later") == 400
         assert await till.add("open", "d", 0) == 12
+
+
+@pytest.mark.parametrize("prefix", ["given", "open"])
+async def test_a_busy_key_in_memory_refuses_another_body_for_a_minute(cluster, monkeypatch, prefix):
+    monkeypatch.setattr(table, "MAX_ANSWERS_BYTES", 500)
+    till = await open_till(cluster, replicas=1)
+    assert [await till.add(prefix, str(name), 1) for name in range(12)] == [*range(1, 13)]
+    first, *_ = await cluster.start(1, till.app)
+    await next(one for one in cluster.nodes[1:] if one is not first).drain()
+    assert [await till.add(prefix, "0", 1), await till.add(prefix, "0", 2)] == [429, 400]
+    assert await till.add(prefix, "new", 0) == 12
+    await trio.sleep(62)
+    assert await till.add(prefix, "0", 2) == 14
+
+
+async def test_the_places_of_a_busy_key_take_no_room_from_its_headers(cluster, monkeypatch):
+    monkeypatch.setattr(table, "MAX_ANSWERS_BYTES", 500)
+    monkeypatch.setattr(table, "MAX_DIGESTS", 10)
+    till = await open_till(cluster, replicas=0)
+    assert [await till.add("open", str(name), 1) for name in range(14)] == [*range(1, 15)]
+    assert await till.add("open", "0", 1) == 429
+
+
+@pytest.mark.parametrize("first_server", ["0.16", "this release"])
+@pytest.mark.parametrize("durable", [False, True])
+async def test_a_topic_refuses_a_header_that_has_published_another_payload(cluster, monkeypatch, durable, first_server):
+    news, web = Topics("news", str, keep=10, levels=1, durable=durable), FastAPI()
+    web.include_router(asgi.routes(news))
+    front, _ = await cluster.start(2, news)
+    await cluster.settled()
+    web.state.swimring = front.node
+
+    async def send(topic, payload, name="1"):
+        body = {"topic": topic, "payload": payload}
+        return (await RunningProgram(web, {}).post("/news/send", body, idempotency_key=name)).status
+
+    with monkeypatch.context() as patched:
+        if first_server == "0.16":
+            patched.setattr(ResultRoute, "_places_of", places_of_0_16)
+        assert await send("order/1", "paid") == 200
+    if first_server != "0.16":
+        assert await send("order/1", "paid again") == 400
+    assert [await send("order/1", "paid"), await send("order/2", "sent"), await send("order/1", "end", "2")] == [
+        200
+    ] * 3
+    async with news.subscribe(front.node, "order/#", last=10) as messages:
+        assert [(await anext(messages)).payload for _ in range(3)] == ["paid", "sent", "end"]

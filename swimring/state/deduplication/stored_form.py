@@ -1,16 +1,17 @@
 """The bytes of a key's table of answers, from which a repeated call with ``once=True`` is answered.
 
 An answer stands under the id of its call: 8 bytes for the ``caller``, and a number. `table.py` decides when it is
-forgotten. Besides the answers, the table has four things:
+forgotten. Besides the answers, the table has five things:
 
 - A mark on each answer whose call has left the key *unchanged*. Such a call may run again, so that a timer that polls
   the key with the same call gets a new answer.
 - Two facts about the key's *receipts*, the forgotten answers that a durable key still has in its database.
 - *Digests*: the hashes of named calls (``repeated_as``) whose answers were forgotten early, for lack of space.
 - *Sent calls*: the hashes of the calls of ``own.send`` that have taken effect in the last minute.
+- *Places*: those of the named calls that have left a digest, in a key without receipts.
 
 Nodes of all releases carry these bytes, so the format never changes. Release 0.3 knows only groups of answers, and none
-of these four. Therefore they look like answers too, but only in the bytes:
+of these five. Therefore they look like answers too, but only in the bytes:
 
     table      = `_HEAD`, receipts?, group*, digests?
     group      = `_GROUP`, entry*
@@ -30,7 +31,7 @@ from __future__ import annotations
 
 import math
 import struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from swimring._internal.call_id import CALLER_ID_SIZE, MARK_BIT, CallId
 from swimring.codec import decode, encode
@@ -195,6 +196,8 @@ class DecodedTable(NamedTuple):
     digests: list[tuple[float, bytes]]
     """Pairs of a time, and the joined hashes that expire at that time."""
     sent_calls: SentCalls | None
+    places: dict[int, bytes]
+    """By the second at which they expire, the joined hashes."""
 
 
 # ------------------------------------------------------------------------------------------------------------- encoding
@@ -223,14 +226,22 @@ def _encode_receipts(receipts: Receipts, forgotten_ms: int) -> bytes:
     return head + _ENTRY.pack(0, _RECEIPTS.size) + _RECEIPTS.pack(missing_until, receipts.exist)
 
 
-def encode_digests(hashes_by_end: dict[int, bytes], sent_calls: SentCalls | None, now: float) -> bytes:
-    """Return the last part of a table."""
+def encode_digests(
+    hashes_by_end: dict[int, bytes], sent_calls: SentCalls | None, places: dict[int, bytes], now: float
+) -> bytes:
+    """Return the last part of a table. The ``places`` are stored only with ``sent_calls``."""
     entries = {math.ceil((end - now) * 1000): hashes for end, hashes in hashes_by_end.items()}
     if sent_calls is not None:
-        by_time_left = [[end - now, hashes] for end, hashes in sent_calls.hashes_by_end.items()]
-        entries[_EXTENSIONS] = encode({"sent": [now - sent_calls.missing_until, by_time_left]})
+        extensions = {"sent": [now - sent_calls.missing_until, _by_time_left(sent_calls.hashes_by_end, now)]}
+        if places:
+            extensions["places"] = _by_time_left(places, now)
+        entries[_EXTENSIONS] = encode(extensions)
     head = _GROUP.pack(_DIGESTS_CALLER, math.ceil(now * 1000), 0, len(entries))
     return head + b"".join(_ENTRY.pack(number, len(entry)) + entry for number, entry in entries.items())
+
+
+def _by_time_left(hashes_by_end: dict[int, bytes], now: float) -> list[object]:
+    return [[end - now, hashes] for end, hashes in hashes_by_end.items()]
 
 
 # ------------------------------------------------------------------------------------------------------------- decoding
@@ -246,7 +257,7 @@ def decode_table(record: bytes, now: float) -> DecodedTable | None:
         found = _decode_groups(record, clock_shift)
         receipts = _decode_receipts(found.pop(_RECEIPTS_CALLER, None))
         last_part = found.pop(_DIGESTS_CALLER, None)
-        sent_calls = _decode_sent_calls(last_part)
+        sent_calls, places = _decode_extensions(last_part)
     except (struct.error, RemoteProtocolError, TypeError, ValueError, OverflowError):
         return None
     groups = Groups()
@@ -255,7 +266,7 @@ def decode_table(record: bytes, now: float) -> DecodedTable | None:
     forgotten_at = -math.inf
     if forgotten_ms != _NEVER:
         forgotten_at = clock_shift + forgotten_ms / 1000
-    return DecodedTable(groups, forgotten_at, receipts, _decode_digests(last_part), sent_calls)
+    return DecodedTable(groups, forgotten_at, receipts, _decode_digests(last_part), sent_calls, places)
 
 
 def _decode_groups(record: bytes, clock_shift: float) -> dict[bytes, Group]:
@@ -290,14 +301,19 @@ def _decode_digests(group: Group | None) -> list[tuple[float, bytes]]:
     return [(group.answered_at + left / 1000, group.answer(left)) for left in group.entries if left != _EXTENSIONS]
 
 
-def _decode_sent_calls(group: Group | None) -> SentCalls | None:
+def _decode_extensions(group: Group | None) -> tuple[SentCalls | None, dict[int, bytes]]:
     if group is None or _EXTENSIONS not in group.entries:
-        return None
+        return None, {}
+    now = group.answered_at
     match decode(group.answer(_EXTENSIONS)):
-        case {"sent": [missing_for, by_time_left, *_]}:
-            hashes_by_end: dict[int, bytes] = {}
-            for left, hashes in by_time_left:
-                end = math.ceil(group.answered_at + left)
-                hashes_by_end[end] = hashes_by_end.get(end, b"") + hashes
-            return SentCalls(group.answered_at - missing_for, hashes_by_end)
-    return None
+        case {"sent": [missing_for, by_time_left, *_], **others}:
+            return SentCalls(now - missing_for, _by_end(by_time_left, now)), _by_end(others.get("places", ()), now)
+    return None, {}
+
+
+def _by_end(by_time_left: Any, now: float) -> dict[int, bytes]:
+    hashes_by_end: dict[int, bytes] = {}
+    for left, hashes in by_time_left:
+        end = math.ceil(now + left)
+        hashes_by_end[end] = hashes_by_end.get(end, b"") + hashes
+    return hashes_by_end
