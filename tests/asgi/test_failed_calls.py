@@ -16,7 +16,7 @@ from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Response
 
 from swimring import Caller, Channel, HandlerFailed, Overloaded, Reminder, Request, Service, asgi
 from swimring.asgi.program_state import publish
-from swimring.recipes import WorkflowRun, Workflows
+from swimring.recipes import Cache, KeyValue, Locks, Schedule, WorkflowRun, Workflows
 from swimring.service.handlers import worded_errors
 from tests.support.web.asgi_program import running_program
 
@@ -405,3 +405,28 @@ async def test_a_reminder_that_leaves_out_a_key_is_logged_as_failed(cluster, cap
     await one.node.call(open_tab, "a")
     await trio.sleep(10)
     assert "reminder" in [getattr(record, "unanswered", None) for record in caplog.records]
+
+
+async def test_a_recipe_refuses_a_request_without_its_key_before_the_handler_begins(cluster):
+    async def load(node, key) -> int:
+        return 1
+
+    recipes = [
+        Cache("cache", int, load=load, fresh_for=1),
+        KeyValue("values", int, replicas=0),
+        Locks("locks", replicas=0),
+        Schedule("jobs", replicas=0),
+        Workflows("flows"),
+    ]
+    posts = "cache/get", "cache/refresh", "cache/invalidate", "locks/ticket", "locks/holders", "jobs/status"
+    streams = "values/watch", "flows/watch", "locks/acquire?ticket=1"
+    async with serving(cluster, routes_of(*recipes), *recipes) as site:
+        problems = [(await site.post(f"/{path}")).json for path in posts]
+        problems.append((await site.post("/locks/renew", {"ticket": 1})).json)
+        problems += [(await site.fetch("GET", f"/{path}")).events[-1].data for path in streams]
+        found = {
+            (problem["status"], "add ?key=" in problem["detail"], problem["maybe_executed"]) for problem in problems
+        }
+        assert found == {(400, True, False)}
+        assert (await site.post("/jobs/statuses")).json == {}
+        assert (await site.post("/cache/get?key=a")).json == 1
