@@ -33,6 +33,11 @@ class Colour(str, enum.Enum):  # noqa: UP042 - its members equal texts
     RED = "red"
 
 
+class Ground(enum.IntEnum):  # its members equal numbers
+    GRASS = 1
+    ROCK = 2
+
+
 @dataclass
 class Handle:
     """Its ``dump`` reads what no attribute leads to."""
@@ -143,6 +148,8 @@ class Everything:
     tagged: Open | Closed
     handles: list[Handle]
     tree: Tree
+    grid: list[list[Ground]]
+    doors: dict[int, Open | Closed]
     number: int = 0
 
 
@@ -164,6 +171,8 @@ def everything():
         tagged=Open(tuple({"number": n} for n in size)),
         handles=[Handle(f"h{n}") for n in range(20)],
         tree=Tree(0, [Tree(n, [Tree(1)]) for n in size]),
+        grid=[[Ground.GRASS] * 20 for _ in size],
+        doors={n: Open(({"number": n},)) if n % 2 else Closed() for n in size},
     )
 
 
@@ -221,6 +230,9 @@ def changes(state, draw):
         put(pick([*state.ordered.values()]), pick("abc"), one),
         put(loose, "id", one),
         put(state.loose, at, dict(state.loose[at]), {"id": state.grouped["b"]}),
+        put(pick(state.grid), at, *Ground, one),
+        put(state.doors, at, Closed(), Open(({"number": one},))),
+        set_to(state.doors[at], "kind", "open", "closed", one),
         put(OUTSIDE, "h1", at),
         rename_attribute,
         lambda: item.tags.append(pick(["b", Colour.RED, 1])),
@@ -420,8 +432,21 @@ def test_an_item_that_a_thread_changes_and_restores_around_its_conversion_is_con
 def test_the_readers_of_one_commit_share_no_object(kind):
     form = StateForm(kind, setting="state")
     raw = form.dump([Pair(number, ["a"]) for number in range(2000)])
-    form.load(raw)[0][1].clear()
-    assert form.load(raw)[0][1] == ["a"]
+    form.load(raw, is_shared=True)[0][1].clear()
+    assert form.load(raw, is_shared=True)[0][1] == ["a"]
+
+
+def test_a_reader_leaves_the_notes_of_a_shared_decoding_to_the_next_one():
+    @dataclass
+    class Visit:
+        at: datetime
+        earlier: dict[int, list[datetime]]
+
+    paris = NOON.astimezone(ZoneInfo("Europe/Paris"))
+    form = StateForm(list[Visit], setting="state")
+    raw = form.dump([Visit(paris, {1: [NOON, paris]})] * 100)
+    assert form.shares_decoding(len(raw))
+    assert [form.dump(form.load(raw, is_shared=True)) for _ in range(2)] == [raw, raw]
 
 
 @pytest.mark.parametrize("seed", range(2))

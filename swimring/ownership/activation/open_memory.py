@@ -7,7 +7,7 @@ Three things share the *bound*, which is the option ``state_memory``:
 
     copies         the encoded states that this node stores, as their owner or as a replica
     first states   the encoded states of keys that were closed early before they had stored anything
-    open keys      what this file estimates, with the pieces and snapshots of large states
+    open keys      what this file estimates, with the pieces of large states and the decoding that their readers share
 
 `OpenMemory.room` is what the copies leave for the other two, and `OpenMemory.capacity` what is left for the open keys.
 """
@@ -79,6 +79,8 @@ class _Share:
         self.keys = 0
         self._encoded = 0
         self._pieces = 0
+        self.shared = 0
+        """The encoded size of the largest state whose decoding readers may share. It counts as one more state."""
         self._ratio = 1.0
         self._changes = 0
         self._sampled_encoded = 0.0
@@ -99,7 +101,8 @@ class _Share:
         self._encoded += encoded
         self._pieces += pieces
         before = self.size
-        self.size = self.keys * OPEN_KEY_BYTES + int(self._encoded * (self._encodings + self._ratio)) + self._pieces
+        states = self._encoded * (self._encodings + self._ratio) + self.shared * (1 + self._ratio)
+        self.size = self.keys * OPEN_KEY_BYTES + int(states) + self._pieces
         return self.size - before
 
 
@@ -160,6 +163,8 @@ class OpenMemory:
         share = self._shares[owned]
         if after:
             share.sample(state, after)
+        if after > share.shared and owned.form.shares_decoding(after):
+            share.shared = after
         self.size += share.add(0, after - before)
 
     def add_pieces(self, owned: OwnedKeys[Any], growth: int) -> None:
@@ -168,7 +173,11 @@ class OpenMemory:
 
     def remove_key(self, owned: OwnedKeys[Any], encoded: int) -> None:
         """Stop counting a key whose state was last counted with this encoded size."""
-        self.size += self._shares[owned].add(-1, -encoded)
+        share = self._shares[owned]
+        if share.keys == 1:
+            share.shared = 0
+            owned.form.drop_decoding()
+        self.size += share.add(-1, -encoded)
 
     def crowding(self) -> list[OwnedKeys[Any]]:
         """Return the declarations that take more than an equal share of an exceeded capacity, the largest first.

@@ -47,6 +47,32 @@ def test_a_key_counts_its_encodings_and_a_bounded_decoded_size(durable, encoding
     assert memory.size == 0
 
 
+def test_the_decoding_that_readers_share_counts_once_and_ends_with_the_last_key():
+    owned = Service("carts").own_keys(list[Line], replicas=0)
+    state = STATES["objects"]()
+    raw = owned.form.dump(state)
+    memory = OpenMemory(2**30, SimpleNamespace(size=0))
+    sizes = []
+    for _ in range(2):
+        memory.add_key(owned)
+        memory.resize(owned, state, before=0, after=len(raw))
+        sizes.append(memory.size)
+    counted = 2 * sizes[0] - sizes[1]
+    owned.form.load(raw)
+    tracemalloc.start()
+    try:
+        owned.form.load(raw, is_shared=True)
+        memory.remove_key(owned, len(raw))
+        taken = tracemalloc.get_traced_memory()[0]
+        memory.remove_key(owned, len(raw))
+        left = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0.4 < counted / taken < 1.6
+    assert memory.size == 0
+    assert left < taken / 10
+
+
 @pytest.mark.parametrize(("copies", "capacity"), [(0, 1000), (600, 400), (900, 250), (1100, 150), (2000, 0)])
 def test_open_keys_get_what_the_copies_leave_and_a_quarter_unless_copies_exceed_the_bound(copies, capacity):
     assert OpenMemory(1000, SimpleNamespace(size=copies)).capacity == capacity
