@@ -371,6 +371,16 @@ async def test_a_route_may_not_let_the_client_choose_what_a_hidden_route_gives(n
     assert (not refusal, "remove one" in refusal) == (is_first, not is_first)
 
 
+@pytest.mark.parametrize(("of_own", "starts"), [([], False), ([Depends(signed_in)], True)])
+async def test_a_route_of_the_program_may_replace_a_generated_one_only_with_its_dependencies(of_own, starts):
+    web = FastAPI()
+    web.post("/notes/file", dependencies=of_own)(reads_nothing)
+    web.post("/notes/file", dependencies=[Depends(reads_nothing)])(reads_nothing)  # two of its own are not compared
+    web.include_router(asgi.routes(file, given={"tenant": signed_in}))
+    refusal = await refusal_of(web)
+    assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
+
+
 async def test_without_a_start_a_route_that_hides_a_guarded_one_refuses_its_requests():
     web = FastAPI()
     web.include_router(asgi.routes(invoices))
