@@ -360,6 +360,7 @@ SHIFTS = {
     "an alias": (statuses(**BOTH, USUAL=1), statuses(**BOTH, USUAL=2), False),
     "an inserted flag": (statuses(*BOTH, kind=enum.Flag), statuses("LIST", *BOTH, kind=enum.Flag), True),
     "combined flags": (statuses(**BOTH, ALL=3, kind=enum.Flag), statuses(**BOTH, OWN=4, ALL=7, kind=enum.Flag), False),
+    "unnamed bits": (statuses(OWN=6, kind=enum.Flag), statuses(EDIT=6, OWN=24, kind=enum.Flag), True),
     "keys": (dict[SHORT, account("cents")], dict[INSERTED, account("cents")], True),
     "a literal": (Literal[SHORT.PAID], Literal[INSERTED.PAID], True),
     "a registered enum": (by_name(statuses("A", "C")), by_name(statuses("A", "B", "C")), False),
