@@ -117,7 +117,7 @@ class Copier:
 
     def copy(self, value: Any) -> Any:
         """Return the copy of ``value``, or ``value`` itself if it needs none."""
-        kind = type(value)
+        kind: type = type(value)
         if kind in SCALARS:
             return value
         identity = id(value)
@@ -139,7 +139,7 @@ class Copier:
             return self._copy_container(value)
         if kind in _READ_ONLY_MAPS:
             return self._note(value, kind(self.copy(dict(value))))
-        if isinstance(value, _OTHER_CONTAINERS):
+        if _is_other_container(kind):
             return self._copy_other_container(value)
         if self._copies_objects:
             return self._copy_object(value)
@@ -230,6 +230,11 @@ class Copier:
             return self._note(value, value)  # a constant
         layout.write(made, attributes | fields)
         return made
+
+
+@lru_cache(maxsize=1024)  # three of these classes are abstract, and each row of a long table would ask them
+def _is_other_container(kind: type) -> bool:
+    return issubclass(kind, _OTHER_CONTAINERS)
 
 
 def _copy_by_own_method(container: Any) -> Any:
