@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import functools
 import socket
-from contextlib import suppress
 from typing import Any, Final
 
 import trio
+
+from .threads import start_in_thread
 
 _THREADS: Final = 32
 _MAX_CACHED: Final = 1024
@@ -70,22 +71,8 @@ class LookUps:
 
     async def _start(self, host: str, port: int) -> _LookUp:
         look_up = _LookUp()
-        await self._threads.acquire_on_behalf_of(look_up)
-        token = trio.lowlevel.current_trio_token()
-
-        def finish() -> None:
-            self._threads.release_on_behalf_of(look_up)
-            look_up.ended.set()
-
-        def deliver(_outcome: object) -> None:
-            with suppress(trio.RunFinishedError):
-                token.run_sync_soon(finish)
-
-        try:
-            trio.lowlevel.start_thread_soon(functools.partial(look_up.run, host, port), deliver)
-        except RuntimeError:  # the system allows no more threads
-            self._threads.release_on_behalf_of(look_up)
-            raise
+        work = functools.partial(look_up.run, host, port)
+        await start_in_thread(work, self._threads, lambda _outcome: look_up.ended.set())
         if len(self._latest) >= _MAX_CACHED:
             self._latest.clear()
         self._latest[host, port] = look_up

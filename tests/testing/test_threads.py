@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from swimring import Request, Service, asyncio_loop
+from swimring.storage import open_storage
 from swimring.testing import NotRepeatable, allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime import threads
 
@@ -157,6 +158,17 @@ def test_a_real_storage_of_a_node_is_refused_with_the_line_that_starts_it(tmp_pa
             await cluster.start(1, service, storage=f"sqlite:///{tmp_path}/rows")
 
     assert f"NotRepeatable: {__file__}:{main.__code__.co_firstlineno + 2}, in" in told(main)
+
+
+def test_an_allowed_write_to_a_file_of_sqlite_takes_the_time_that_the_seed_chooses(tmp_path, monkeypatch):
+    async def main(name):
+        with allow("a real file"):
+            async with open_storage(tmp_path / name, cluster="c") as storage:
+                await storage.prepare_records()
+        return trio.current_time()
+
+    monkeypatch.setattr(threads, "FREED_AFTER", 60)
+    assert 0 < run_simulation(main, "a", seed=1) == run_simulation(main, "b", seed=1) < 0.02
 
 
 # -------------------------------------------------------------------------------------------------------------- asyncio
