@@ -20,16 +20,7 @@ const done = arguments[0], pauses = [], button = {}, location = { origin: "http:
 const setTimeout = (again, pause) => pauses.push(pause) < 6 ? again() : done(pauses)
 %s
 """
-
-
-def socket_code_of(page):
-    return re.search(r"(?ms)^let pause = .*?^connect\(\)", (DOCS / page).read_text())[0]
-
-
-PAGES = {
-    "guide": socket_code_of("guide/http.md"),
-    "large room": socket_code_of("howto/serve-a-large-room.md"),
-}
+SOCKET_CODE = re.search(r"(?ms)^let pause = .*?^connect\(\)", (DOCS / "guide/http.md").read_text())[0]
 
 
 async def test_the_pauses_grow_and_differ_while_the_server_is_down(tmp_path):
@@ -37,10 +28,9 @@ async def test_the_pauses_grow_and_differ_while_the_server_is_down(tmp_path):
     with trio.fail_after(HANGS):
         async with open_browser() as browser:
             await browser.go(tmp_path.as_uri())
-            for name, code in PAGES.items():
-                pauses = await browser.wait_for(SIX_PAUSES % (port, code))
-                assert 500 <= pauses[0] < pauses[-1] / 2, name
-                assert any(pause % 1 for pause in pauses), name
+            pauses = await browser.wait_for(SIX_PAUSES % (port, SOCKET_CODE))
+    assert 500 <= pauses[0] < pauses[-1] / 2
+    assert any(pause % 1 for pause in pauses)
 
 
 app = Service("news")

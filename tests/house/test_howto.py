@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.suite.page_files import with_its_tests
 from tests.support.suite.pytest_process import run_pytest
 
 pytestmark = pytest.mark.slow
@@ -23,8 +24,9 @@ WITH_TESTS = [page for page in PAGES if page.stem not in WITH_LIBRARIES | WITHOU
 
 @pytest.mark.parametrize("page", WITH_TESTS, ids=lambda page: page.stem)
 def test_the_tests_on_a_page_pass(page: Path, tmp_path: Path) -> None:
-    blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page.read_text(), re.DOTALL)
-    assert len(blocks) == page.read_text().count("```python\n"), "a block does not say which file it is"
+    text = with_its_tests(page)
+    blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL)
+    assert len(blocks) == text.count("```python\n"), "a block does not say which file it is"
     for name, code in blocks:
         (tmp_path / name).write_text(code)
     status, output = run_pytest(tmp_path, "-W", "error")

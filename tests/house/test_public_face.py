@@ -56,7 +56,6 @@ def programs_in(page: str) -> dict[str, str]:
     ("page", "program"),
     [
         ("README.md", "examples/likes.py"),
-        ("docs/index.md", "examples/likes.py"),
         ("docs/reference/testing.md", "examples/test_counter.py"),
     ],
 )

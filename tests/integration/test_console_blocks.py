@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 FURTHER_GUIDES = [DOCS / "guide" / name for name in ("between-keys.md", "streams.md", "memory.md", "contracts.md")]
-PAGES = [ROOT / "README.md", DOCS / "index.md", *WAY[:6], *FURTHER_GUIDES]
+PAGES = [ROOT / "README.md", *WAY[:6], *FURTHER_GUIDES]
 """test_the_way_to_production.py follows the last two pages of the way."""
 COMMAND_LINE = ROOT / "docs" / "reference" / "command-line.md"
 """Only its introduction can be followed. The later blocks are examples that need a cluster of the reader's own."""

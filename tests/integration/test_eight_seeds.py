@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.suite.page_files import DOCS, WAY, blocks_of, edit, project_before
+from tests.support.suite.page_files import DOCS, WAY, blocks_of, edit, project_before, with_its_tests
 from tests.support.suite.pytest_process import ROOT, assert_passes_under_eight_seeds
 from tests.support.system.processes import swimring
 
@@ -15,7 +15,7 @@ WITH_LIBRARIES = {"debug", "keep-an-agents-chat"}
 PAGES = [
     page
     for page in [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-    if "```python\n# test_" in page.read_text() and page.stem not in WITH_LIBRARIES
+    if "```python\n# test_" in with_its_tests(page) and page.stem not in WITH_LIBRARIES
 ]
 EXAMPLES = sorted({file.parent for file in (ROOT / "examples").rglob("test_*.py")})
 TEMPLATES = sorted(file.parent.name for file in (ROOT / "swimring/cli/templates").glob("*/test_app.py.in"))
@@ -23,7 +23,7 @@ TEMPLATES = sorted(file.parent.name for file in (ROOT / "swimring/cli/templates"
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 async def test_the_tests_of_a_page_pass(page, tmp_path):
-    text = page.read_text()
+    text = with_its_tests(page)
     folder = await project_before(page, tmp_path) if page in WAY else tmp_path
     for name in "examples", "site":  # some pages have files there
         (folder / name).mkdir()

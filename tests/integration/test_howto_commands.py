@@ -18,6 +18,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.page_files import with_its_tests
 from tests.support.system.fork_server import without_shell
 from tests.support.system.network_namespaces import Wires, open_wires, why_not
 from tests.support.system.processes import environment, started
@@ -199,7 +200,7 @@ async def test_find_a_slow_handler(machines: list[Machine], typed: list[str]) ->
 async def test_change_a_class(machines: list[Machine], typed: list[str]) -> None:
     """The old class stores an order. The new one reads it, in the running cluster and in an export."""
     machine, page = machines[0], "change-a-class"
-    text = (PAGES / f"{page}.md").read_text()
+    text = with_its_tests(PAGES / f"{page}.md")
     for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
         deploys = "\nold, app = program(Before, euro=1), program(FirstDeploy, euro=100)\n" * (name == "orders.py")
         (machine.folder / name).write_text(code + deploys)

@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.installed_libraries import needs
-from tests.support.suite.page_files import DOCS, blocks_of, edit
+from tests.support.suite.page_files import DOCS, blocks_of, edit, with_its_tests
 from tests.support.suite.pytest_process import ENVIRONMENT
 
 pytestmark = [pytest.mark.release, needs("sentry_sdk")]
-PAGE = (DOCS / "howto" / "debug.md").read_text()
+PAGE = with_its_tests(DOCS / "howto" / "debug.md")
 
 CONCURRENT_CALLS = """
 import json

@@ -18,7 +18,6 @@ from swimring.recipes import Cache, Presence
 from swimring.testing import NotLinearizable, check_linearizable, operation
 from swimring.testing.histories.linearizability import Operations
 from tests.support.simulation.ordinary_day import THIN_RUSH_RATE, USERS, Day
-from tests.support.suite.page_files import DOCS, blocks_of
 from tests.support.suite.page_programs import program_of
 from tests.support.web.asgi_program import RunningProgram
 
@@ -172,11 +171,27 @@ async def test_three_rolls_rotate_the_secret(cluster):
     assert len(day.answered) <= sum(stock.on_hand for stock in stocks) <= len(day.visits)
 
 
+ACCESS = """
+operators = ["ops"]
+
+[identities]
+inventory = "spiffe://shop.example/inventory"
+orders = "spiffe://shop.example/orders"
+ops = "spiffe://shop.example/ops"
+
+[services.inventory]
+run_by = "inventory"
+allow.orders = ["add"]
+
+[services.orders]
+run_by = "orders"
+"""
+
+
 @pytest.fixture
 def tls(tmp_path):
-    page = (DOCS / "guide" / "contracts.md").read_text(encoding="utf-8")
     access = tmp_path / "access.toml"
-    access.write_text(next(code for _, code in blocks_of(page) if "# access.toml" in code))
+    access.write_text(ACCESS)
     return {name: issue_certificate(name, access=access, folder=tmp_path) for name in ("inventory", "orders", "ops")}
 
 

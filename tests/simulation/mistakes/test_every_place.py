@@ -1,7 +1,7 @@
 """Every mistake of a user, in every place where code of a user runs.
 
 Each cell asserts how far the harm reaches, what shows it, and that the work goes on after mended code is deployed.
-docs/howto/when-something-is-stuck.md has the same table in words.
+docs/howto/when-something-is-stuck.md says the same in words.
 
 The last part is the law of containment: whatever the code of any place raises or returns, the node stays whole.
 """
@@ -227,12 +227,9 @@ async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_
 def test_the_guarantees_name_the_signs_and_commands_of_each_place(place):
     page = (Path(__file__).parents[3] / "docs/howto/when-something-is-stuck.md").read_text()
     section = page.partition("## How far a bug reaches")[2].partition("\n## ")[0]
-    _head, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
-    row = dict(zip(OF_A_KEY | OF_A_NODE, rows, strict=True))[place]
-    text = row + "".join(line for line in section.splitlines() if not line.startswith("|"))
     for cell in (OF_A_KEY | OF_A_NODE)[place]:
-        assert (cell.sign or "").partition("{")[0] in text
-        assert cell.command in row
+        assert (cell.sign or "").partition("{")[0] in section
+        assert f"{cell.command}`" in section
 
 
 # ----------------------------------------------------------------------------------------------- the law of containment

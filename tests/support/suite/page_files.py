@@ -6,6 +6,7 @@ from pathlib import Path
 from tests.support.system.processes import swimring
 
 DOCS = Path(__file__).parents[3] / "docs"
+_HOWTO_TESTS = (DOCS.parent / "tests/house/howto-tests.md").read_text(encoding="utf-8")
 
 
 def way_in(docs: Path) -> list[Path]:
@@ -14,6 +15,12 @@ def way_in(docs: Path) -> list[Path]:
 
 
 WAY = way_in(DOCS)
+
+
+def with_its_tests(page: Path) -> str:
+    """Return the text of a page, followed by its section of tests/house/howto-tests.md if it has one."""
+    tests = _HOWTO_TESTS.partition(f"\n## {page.stem}\n")[2].partition("\n## ")[0]
+    return page.read_text(encoding="utf-8") + tests
 
 
 def blocks_of(text: str) -> list[tuple[str, str]]:

@@ -4,9 +4,9 @@ import sys
 import types
 from pathlib import Path
 
-from tests.support.suite.page_files import DOCS, blocks_of
+from tests.support.suite.page_files import DOCS, blocks_of, with_its_tests
 
-_TEXTS = {page.relative_to(DOCS).as_posix(): page.read_text(encoding="utf-8") for page in DOCS.glob("*/*.md")}
+_TEXTS = {page.relative_to(DOCS).as_posix(): with_its_tests(page) for page in DOCS.glob("*/*.md")}
 """Read in advance, because a simulation refuses to open files."""
 
 
