@@ -148,9 +148,8 @@ def test_each_client_command_refuses_an_invalid_time_limit(run: Run, name: str, 
 def test_the_documentation_lists_the_exit_statuses_of_all_commands() -> None:
     """The test of each command's help looks for its statuses."""
     assert {*ONE, *ASKING} <= set(COMMANDS)
-    assert set(re.findall(r"^\| `swimring ([a-z]+)", PAGE.read_text(), re.M)) >= {
-        name.split()[0] for name in COMMANDS if name != "uncordon"
-    }
+    table = PAGE.read_text().partition("| subject | commands |")[2].partition("\n\n")[0]
+    assert set(re.findall(r"`([a-z]+)`", table)) == {name.split()[0] for name in COMMANDS}
 
 
 @pytest.mark.parametrize("test", sorted(set(ONE.values())))

@@ -47,7 +47,9 @@ def documented() -> set[str]:
     page = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
     specification = (ROOT / "docs" / "spec" / "admin.md").read_text()
     lists = page.partition("## Log events")[2] + specification.partition("## Routine log events")[2]
-    return set(re.findall(r"(?m)^- .*?`([a-z_]+\.[a-z_]+)`", lists))
+    explained = re.findall(r"(?m)^- `([a-z_]+\.[a-z_]+)`:", lists)
+    by_topic = re.findall(r"(?m)^- [A-Z][^:]*: (.*)", lists)
+    return {*explained, *re.findall(r"`([a-z_]+\.[a-z_]+)`", " ".join(by_topic))}
 
 
 def test_every_log_line_from_info_on_has_an_event() -> None:
