@@ -9,8 +9,7 @@ A global that an ordinary trial has broken needs no blame: pytest's own run of t
 
 from __future__ import annotations
 
-from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from .runs import Trial
 from .verdicts import Evidence, Judgement, judge_run
@@ -20,50 +19,26 @@ if TYPE_CHECKING:
     from .script import Script
 
 
-class _Phase(Enum):
-    CLEAR = auto()
-    """No extra trial can have broken a global."""
-    SUSPECTED = auto()
-    """An extra trial has had a fault, and no ordinary run has passed since."""
-    BROKEN = auto()
-    """The test fails without a fault, and an extra trial has got the blame. The search ends."""
-
-
-class _Event(Enum):
-    EXTRA_RUN_HAD_FAULT = auto()
-    ORDINARY_RUN_PASSED = auto()
-    FAILED_WITHOUT_FAULT = auto()
-
-
-_TRANSITIONS: Final = {
-    (_Phase.CLEAR, _Event.EXTRA_RUN_HAD_FAULT): _Phase.SUSPECTED,
-    (_Phase.SUSPECTED, _Event.ORDINARY_RUN_PASSED): _Phase.CLEAR,
-    (_Phase.SUSPECTED, _Event.FAILED_WITHOUT_FAULT): _Phase.BROKEN,
-}
-"""Any other event leaves the phase as it is. So does an ordinary run that fails: the suspect may be the cause."""
-
-
 class GlobalsCheck:
     """Makes all runs of a search, and remembers which one is to blame if a global turns out to be broken."""
 
     def __init__(self, run_trial: RunTrial, script: Script) -> None:
         """Make all runs by ``run_trial``."""
+        self.is_broken = False
+        """Whether an extra trial has got the blame for a broken global. The search then ends."""
         self._run_trial = run_trial
         self._script = script
-        self._phase = _Phase.CLEAR
         self._suspect: Run | None = None
-        """The latest run of an extra trial that has had a fault. It is forgotten when the phase is `CLEAR`."""
+        """The latest run of an extra trial that has had a fault, unless an ordinary run has passed since.
 
-    @property
-    def is_broken(self) -> bool:
-        """Whether an extra trial has got the blame for a broken global."""
-        return self._phase is _Phase.BROKEN
+        An ordinary run that fails does not clear it: the suspect may be the cause.
+        """
 
     def run_ordinary(self, trial: Trial) -> Run:
         """Make a run of an ordinary trial. If it passes, the extra trials before it have broken nothing."""
         run = self._run_trial(trial)
         if not (run.errors or run.hang or trial.is_prompted):  # a prompted test does not see the program's answers
-            self._advance(_Event.ORDINARY_RUN_PASSED)
+            self._suspect = None
         return run
 
     def run_extra(self, trial: Trial) -> Run:
@@ -71,28 +46,21 @@ class GlobalsCheck:
         run = self._run_trial(trial)
         if run.has_had_fault:
             self._suspect = run
-            self._advance(_Event.EXTRA_RUN_HAD_FAULT)
         return run
 
     def run_without_faults(self) -> bool:
-        """Return whether the test still passes, as pytest's own run of it has to. This changes no phase."""
+        """Return whether the test still passes, as pytest's own run of it has to. This blames no trial."""
         return not self._run_trial(Trial.without_faults(self._script)).errors
 
     def run_and_blame(self) -> Judgement | None:
         """Run the test without a fault. If it newly fails there, return the failure of the suspect."""
-        if self._phase is not _Phase.SUSPECTED:
+        if self.is_broken or self._suspect is None:
             return None
         if self.run_without_faults():
             return None
-        assert self._suspect is not None  # `run_extra` has set it, together with the phase
-        self._advance(_Event.FAILED_WITHOUT_FAULT)  # case: broken global
+        self.is_broken = True  # case: broken global
         return judge_run(self._suspect, Evidence.BROKEN_GLOBAL)
 
     def close(self) -> None:
         """Let go of the latest run, whose errors hold a whole cluster. No run may follow."""
         self._suspect = None
-
-    def _advance(self, event: _Event) -> None:
-        self._phase = _TRANSITIONS.get((self._phase, event), self._phase)
-        if self._phase is _Phase.CLEAR:
-            self._suspect = None
