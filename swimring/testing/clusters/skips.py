@@ -28,9 +28,9 @@ _NEED_THE_RELAY: Final = frozenset(
 """What processes offer only with ``--swimring-real-faults``, where a proxy (the relay) injects the faults."""
 _PARTS_OF_SIMULATIONS: Final = frozenset(
     {
-        "abort", "ask_for_the_last_time", "check_once", "clock", "database", "disagreements", "disk", "disks", "gate",
+        "abort", "check_once", "clock", "database", "disagreements", "disk", "disks", "gate",
         "killed_at", "left_behind", "nothing_left", "plans", "quiet_for", "recorded_calls", "scenario", "seeds_for",
-        "setup", "starts", "stop_asking", "stop_checks", "watched",
+        "setup", "starts", "stop_checks", "watched",
     }
 )  # fmt: skip
 """The further attributes of simulated clusters and nodes that processes lack. A test compares the classes."""

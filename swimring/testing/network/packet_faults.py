@@ -128,47 +128,28 @@ class Fault(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
-    """A cut from ``sources`` to ``targets``; the other direction is not affected."""
+class BrokenLink:
+    """A cut between ``sources`` and ``targets`` that stops only packets, so that nodes can tunnel around it."""
 
     sources: frozenset[str]
     targets: frozenset[str]
+    one_way: bool = False
+    """Whether packets from a target to a source still pass."""
 
     def judge(self, packet: Packet) -> Verdict:
-        """Cut packets from a source to a target."""
-        return Verdict(cut=True) if packet.source in self.sources and packet.target in self.targets else PASS
-
-
-@dataclass(frozen=True, slots=True)
-class Partition:
-    """Cuts that keep their ends apart: they also stop the tunnels that nodes open through a third one."""
-
-    cuts: tuple[Cut, ...]
-
-    def judge(self, packet: Packet) -> Verdict:
-        """Cut the packets that one of the cuts does."""
+        """Cut the packets between the two sides."""
         return Verdict(cut=True) if self.separates(packet.source, packet.target) else PASS
 
     def separates(self, source: str, target: str) -> bool:
-        """Return whether nothing may pass from ``source`` to ``target``, by any way."""
-        return any(source in cut.sources and target in cut.targets for cut in self.cuts)
+        """Return whether the way from ``source`` to ``target`` is cut."""
+        if source in self.sources and target in self.targets:
+            return True
+        return not self.one_way and source in self.targets and target in self.sources
 
 
 @dataclass(frozen=True, slots=True)
-class BrokenLink:
-    """Cuts that stop only packets, so that nodes can tunnel around them."""
-
-    cuts: tuple[Cut, ...]
-
-    def judge(self, packet: Packet) -> Verdict:
-        """Cut the packets that one of the cuts does."""
-        return Verdict(cut=True) if any(cut.judge(packet).cut for cut in self.cuts) else PASS
-
-
-def cuts_between(one: Hosts, other: Hosts, *, one_way: bool) -> tuple[Cut, ...]:
-    """Return the cut from ``one`` to ``other``, and unless it is ``one_way``, the cut of the way back."""
-    forth = Cut(host_set(one), host_set(other))
-    return (forth,) if one_way else (forth, Cut(forth.targets, forth.sources))
+class Partition(BrokenLink):
+    """A cut that keeps its sides apart: it also stops the tunnels that nodes open through a third one."""
 
 
 @dataclass(frozen=True, slots=True)
