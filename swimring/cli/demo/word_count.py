@@ -8,17 +8,17 @@ previous owner are not added twice.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import AsyncIterator  # noqa: TC003 - swimring reads the annotations of a handler
 
 import trio
 
-from swimring.codec import encode
 from swimring.service import Request, Service
 
 from .corpus import count_words
 
 app = Service("words")
 
-_WORDS_A_CHUNK = 2_000
+_WORDS_A_PART = 2_000
 
 _counts: defaultdict[str, dict[str, int]] = defaultdict(dict)  # file -> word -> count
 
@@ -56,16 +56,12 @@ async def held(request: Request) -> dict[str, int]:
 
 
 @app.on("totals")
-async def totals(request: Request) -> int:
-    """Stream the total of every word that this node owns, and return the number of these words."""
+async def totals(request: Request) -> AsyncIterator[dict[str, int]]:
+    """Yield the total of every word that this node owns, in parts."""
     total: Counter[str] = Counter()
     for counts in list(_counts.values()):
         total.update(counts)
         await trio.lowlevel.checkpoint()
     owned = [(word, number) for word, number in total.items() if request.node.owns(word)]
-    async with request.streams["totals"] as stream:
-        for start in range(0, len(owned), _WORDS_A_CHUNK):
-            chunk = encode(dict(owned[start : start + _WORDS_A_CHUNK]))
-            # A stream has no boundaries, so four bytes of length precede each map.
-            await stream.send(len(chunk).to_bytes(4, "big") + chunk)
-    return len(owned)
+    for start in range(0, len(owned), _WORDS_A_PART):
+        yield dict(owned[start : start + _WORDS_A_PART])
