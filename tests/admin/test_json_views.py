@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any
 
 import pytest
 
-from swimring.admin.http import handlers_of
+from swimring.admin.http import sum_handlers
 from swimring.admin.http.json_views import SHOWN_ARCS, ring_arcs
 from swimring.admin.http.traffic_rows import TrafficRows
+from swimring.admin.inspection.node_reports import read_report
 from swimring.observe.handler_stats import bucket_of
 from swimring.ring import CIRCLE, HashRing, ring_seed
 
@@ -49,6 +51,10 @@ def row(cmd: str, rate: float, seconds: float, count: int) -> dict[str, Any]:
         "ns": "shop", "cmd": cmd, "rate": rate, "handled": count, "failed": 1, "cancelled": 0, "calls": 0, "retried": 2,
         "given_up": 0, "history": [0, count], "buckets": [[bucket_of(seconds), count]],
     }  # fmt: skip
+
+
+def handlers_of(answers):
+    return [asdict(total) for total in sum_handlers(map(read_report, answers))]
 
 
 def test_percentiles_cover_the_calls_of_all_nodes() -> None:

@@ -7,7 +7,8 @@ import re
 import pytest
 
 from examples import counter
-from swimring.admin.http import gauges_of
+from swimring.admin.http import sum_gauges
+from swimring.admin.inspection.node_reports import read_report
 from swimring.cli.cluster.watch import _describe_state, _gauge_rows
 
 
@@ -42,6 +43,6 @@ async def test_durable_keys_are_shown_as_open_keys_and_not_as_no_copies(cluster)
     for number in range(40):
         await one.node.call(counter.add, f"k{number}")
     report = one.node.report(["ownership"], {})
-    assert _gauge_rows(gauges_of([report])) == [("counter", "40 open durable keys")]
+    assert _gauge_rows(sum_gauges([read_report(report)])) == [("counter", "40 open durable keys")]
     title = _describe_state({"a": report["ownership"] | {"open": 40}})
     assert re.fullmatch(r"keys: 40 open \(40 durable, in [1-9]\d+ KiB\), 0% of the state memory of a", title)
