@@ -9,14 +9,15 @@ from swimring import CallError, StateUnavailable
 from swimring.ownership.reminders.due_pages import ASK_WITHIN
 from swimring.storage import Due
 from swimring.testing import current_seed, dice
-from swimring.testing.storage import database
-from swimring.testing.storage.shards import Shards
+from tests.support.databases import simulated_shards
+from tests.support.databases.simulated_shards import ShardedStorage, Shards
 from tests.support.state.durable_chats import Chats
 from tests.support.state.durable_counters import DurableCounters
 
 
 async def start(cluster, service, nodes):
-    shards = cluster.database._shards = Shards("a", "b")
+    shards = Shards("a", "b")
+    cluster.database.connect = lambda host: ShardedStorage(cluster.database, host, shards)
     await cluster.start(nodes, service, gradual=False)
     await cluster.settled()
     return shards
@@ -138,9 +139,9 @@ async def test_a_shared_handler_sees_whole_checkpoints_without_snapshots(cluster
     await read_while_records_are_replaced(cluster)
 
 
-@pytest.mark.parametrize(("wait", "readers"), [(database.DUE_WITHIN, 1), (ASK_WITHIN + 0.5, 4)])
+@pytest.mark.parametrize(("wait", "readers"), [(simulated_shards.DUE_WITHIN, 1), (ASK_WITHIN + 0.5, 4)])
 async def test_one_of_four_nodes_finds_the_reminders_of_the_shard_that_runs(cluster, monkeypatch, wait, readers):
-    async def scan_and_note(storage, service, selection, scan=database._ShardedStorage.scan, **options):
+    async def scan_and_note(storage, service, selection, scan=ShardedStorage.scan, **options):
         if isinstance(selection, Due):
             scanning.add(storage)
         return await scan(storage, service, selection, **options)
@@ -151,8 +152,8 @@ async def test_one_of_four_nodes_finds_the_reminders_of_the_shard_that_runs(clus
     for key in keys_on(shards, "a") + keys_on(shards, "b"):
         await cluster.nodes[0].node.call(counters.remind, key, 50)
     await trio.sleep(5)
-    monkeypatch.setattr(database, "DUE_WITHIN", wait)
-    monkeypatch.setattr(database._ShardedStorage, "scan", scan_and_note)
+    monkeypatch.setattr(simulated_shards, "DUE_WITHIN", wait)
+    monkeypatch.setattr(ShardedStorage, "scan", scan_and_note)
     with shards.stopped("b"):
         await trio.sleep(46)
     assert {run.key for run in counters.runs} == set(keys_on(shards, "a"))
