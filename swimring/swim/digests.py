@@ -137,8 +137,6 @@ def digest_from(wire: object) -> tuple[Summary, ...]:
     Raises:
         RemoteProtocolError: ``wire`` is not a digest.
     """
-    if isinstance(wire, tuple):
-        return wire  # CBOR has no tuples, so the decoder of packets has parsed this digest already
     if not isinstance(wire, list):
         raise RemoteProtocolError("digest: a list")
     return tuple([Summary.from_wire(summary) for summary in wire])

@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import siphash24
 
-from swimring.codec import encode
-from swimring.errors import GossipRefused, RemoteProtocolError
+from swimring.codec import decode, encode, encode_unchecked, pack, unpack
+from swimring.errors import GossipRefused, ProtocolError, RemoteProtocolError
 from swimring.identity import NodeId
 
 from .broadcast import LIST_OVERHEAD, Broadcast, ids_from
 from .digests import digest_from, names_from
 from .manifests.manifest import DIGEST_SIZE, manifests_from
-from .member import CHECKSUM_LIMIT, NUMBER_LIMIT, Rumour, array, name_from, number
+from .member import CHECKSUM_LIMIT, NUMBER_LIMIT, Rumour, array, name_from, number, shared
 from .messages import (
     Ack,
     BroadcastDigest,
@@ -52,7 +52,6 @@ from .messages import (
     State,
     Unknown,
 )
-from .parse_cache import MAX_RUMOURS, RUMOURS_AT, STATE, array_head, read_array
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -63,6 +62,10 @@ TAG_SIZE: Final = 8
 MAX_DATAGRAM: Final = 4096  # the limit for received datagrams; those sent are smaller
 MAX_FRAME: Final = 64 * 1024
 FRAME_HEADER_SIZE: Final = 5
+MAX_RUMOURS: Final = 4096
+RUMOURS_AT: Final = 7  # the index of the rumours in the array of an envelope
+_RUMOUR_ITEMS: Final = 8  # a record and its accuser; a later version may add more
+_LARGEST_CACHED: Final = 2048  # a rumour is larger only if its sender has padded it
 _MAX_BUDGET_MS: Final = 60_000
 _MAX_LAG_MS: Final = 60_000
 _MAX_REASON: Final = 200
@@ -191,8 +194,8 @@ def _opened(data: bytes, start: int, key: bytes) -> Envelope:
     if not hmac.compare_digest(siphash24.siphash24(body, key=key).digest(), tag):
         raise BytesRefused("cluster", "the tag does not fit: another cluster, or damaged")
     try:
-        return _from_wire(read_array(body[start:]))
-    except RemoteProtocolError as error:
+        return _from_wire(decode(body[start:]))
+    except ProtocolError as error:
         raise BytesRefused("malformed", str(error)) from error
 
 
@@ -207,7 +210,7 @@ def _around(envelope: Envelope) -> tuple[bytes, bytes]:
     """Encode the items before and after the rumours, and cache both in the envelope."""
     wire: list[Any] = _to_wire(envelope)
     around = (
-        array_head(len(wire)) + _header(*wire[:RUMOURS_AT]),
+        array_head(len(wire)) + encode_unchecked(wire[:RUMOURS_AT]).removeprefix(array_head(RUMOURS_AT)),
         b"".join([_item(item) for item in wire[RUMOURS_AT + 1 :]]),
     )
     object.__setattr__(envelope, "around", around)
@@ -216,29 +219,16 @@ def _around(envelope: Envelope) -> tuple[bytes, bytes]:
 
 def _item(item: object) -> bytes:
     """Encode one of the items after the rumours. A digest is a tuple of summaries, which cache their bytes."""
-    if item is None or type(item) is int:
-        return _number(item)
     if isinstance(item, tuple):
         return b"".join((array_head(len(item)), *[summary.encoded for summary in item]))
     return encode(item)
 
 
-def _header(
-    kind: int, sequence: int, source: str, generation: int, incarnation: int, destination: str, its_generation: int
-) -> bytes:
-    sender = _party(source, generation)
-    receiver = _party(destination, its_generation)
-    return b"".join((_number(kind), encode(sequence), sender, _number(incarnation), receiver))
-
-
-@functools.lru_cache(maxsize=8192)
-def _number(number: int | None) -> bytes:
-    return encode(number)
-
-
-@functools.lru_cache(maxsize=8192)
-def _party(name: str, generation: int) -> bytes:
-    return encode(name) + encode(generation)
+def array_head(count: int) -> bytes:
+    """Return the bytes that begin a CBOR array of ``count`` items, below 65,536."""
+    if count < 24:
+        return bytes([0x80 | count])
+    return bytes([0x98, count]) if count < 256 else b"\x99" + count.to_bytes(2, "big")
 
 
 def _to_wire(envelope: Envelope) -> list[object]:
@@ -264,9 +254,7 @@ def _with(item: object, body: list[object], message: Message, *, at: int) -> lis
 
 def _from_wire(wire: object) -> Envelope:
     kind, sequence, name, generation, incarnation, to_name, to_generation, rumours = array(wire, 8, "envelope")
-    if isinstance(rumours, list) and len(rumours) <= MAX_RUMOURS:
-        rumours = tuple([Rumour.from_wire(rumour) for rumour in rumours])
-    if not isinstance(rumours, tuple):  # CBOR has no tuples: a tuple was parsed by `read_array`
+    if not isinstance(rumours, list) or len(rumours) > MAX_RUMOURS:
         raise RemoteProtocolError("rumours: a list")
     assert isinstance(wire, list)
     body = wire[RUMOURS_AT + 1 :]
@@ -277,10 +265,27 @@ def _from_wire(wire: object) -> Envelope:
         destination=_destination(to_name, to_generation),
         sequence=number(sequence, NUMBER_LIMIT, "sequence"),
         message=message,
-        rumours=rumours,
+        rumours=tuple([_read_rumour(rumour) for rumour in rumours]),
         broadcasts=_broadcasts_in(message, body),
         contents=_contents_in(message, body),
     )
+
+
+def _read_rumour(wire: object) -> Rumour:
+    """Parse a rumour, unless an equal one was parsed recently.
+
+    A node receives each rumour from many others, some sixteen times in a cluster of a thousand members. Without the
+    cache, parsing records takes more than half of the processor time of such a cluster. Its key is bytes, because
+    values that Python finds equal, such as 1 and True, differ on the wire.
+    """
+    packed = pack(wire[:_RUMOUR_ITEMS] if isinstance(wire, list) else wire)
+    return _parse_rumour(packed) if len(packed) <= _LARGEST_CACHED else Rumour.from_wire(wire)
+
+
+@functools.lru_cache(maxsize=8192)
+def _parse_rumour(packed: bytes) -> Rumour:
+    rumour = Rumour.from_wire(unpack(packed))
+    return Rumour(member=shared(rumour.member), accuser=rumour.accuser)
 
 
 def _contents_in(message: Message, body: Sequence[object]) -> int | None:
@@ -345,7 +350,7 @@ def _message_to_wire(message: Message) -> tuple[int, list[object]]:
 def _stream_message_to_wire(message: Message) -> tuple[int, list[object]]:
     match message:
         case State():
-            return STATE, _state_to_wire(message)
+            return 8, _state_to_wire(message)
         case Refused(reason=reason):
             return 9, [reason[:_MAX_REASON]]
         case BroadcastIds(floor=floor, ids=ids):
@@ -509,7 +514,7 @@ _READERS: Final[Mapping[int, Callable[[list[object]], Message]]] = {
     5: lambda _body: Gossip(),
     6: _read_refusal_query,
     7: _read_refusal_answer,
-    STATE: _read_state,
+    8: _read_state,
     9: _read_refused,
     10: _read_recall,
     11: _read_replay,

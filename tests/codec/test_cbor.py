@@ -20,7 +20,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from swimring.codec import MAX_DEPTH, Serializer, as_cbor, cbor, decode, decode_first, decode_stored, encode, pack
+from swimring.codec import MAX_DEPTH, Serializer, as_cbor, cbor, decode, decode_stored, encode, pack
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from tests.support.suite.parameter_ids import parameter_id
 
@@ -284,7 +284,7 @@ def test_text_that_contains_the_bytes_of_unassigned_values_passes(text: str) -> 
     assert decode(encode(value)) == value
 
 
-@pytest.mark.parametrize("read", [decode, decode_first])
+@pytest.mark.parametrize("read", [decode, cbor._decode_first])
 def test_a_ctrl_c_in_a_hook_leaves_as_itself(monkeypatch, read):
     interruptions = [KeyboardInterrupt()]
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.codec import decode, encode
-from swimring.errors import RemoteProtocolError
+from swimring.errors import ProtocolError, RemoteProtocolError
 from swimring.identity import Address, NodeId
 from swimring.swim import (
     BytesRefused,
@@ -27,12 +25,8 @@ from swimring.swim import (
     encode_frame,
     tag_key,
 )
-from swimring.swim.parse_cache import _Recognition, _records, array_head, read_array
-from swimring.swim.wire import _encoded, _from_wire, _sealed
+from swimring.swim.wire import _encoded, _from_wire, _sealed, array_head
 from tests.support.membership.members import member, rumour
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 KEY = tag_key("test")
 ME = NodeId("alice", 1)
@@ -66,13 +60,6 @@ def digest(*summaries: Summary) -> tuple[Summary, ...]:
     return read.message.digest or ()
 
 
-def test_a_known_line_of_a_digest_is_the_same_object() -> None:
-    lines = [Summary.of(member(name, Status.DEAD, 3)) for name in ("seen", "other")]
-    first, second = digest(*lines), digest(*reversed(lines))
-    assert first[0] is second[1] is lines[0]
-    assert first[1] is second[0] is lines[1]
-
-
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 40), st.sampled_from(Status)), max_size=60))
 def test_a_digest_is_parsed_as_it_was_encoded(said: list[tuple[int, int, Status]]) -> None:
@@ -83,8 +70,8 @@ def test_a_line_of_a_digest_that_begins_as_a_known_one_and_is_longer_is_another_
     line = Summary.of(member("long", Status.ALIVE, 3))
     digest(line)
     later = [*line.to_wire(), "more"]
-    read = read_array(encode([8, 0, "alice", 1, 1, "", 0, [], False, [later, line.to_wire()], None]))
-    assert read[9] == (line, line)
+    read = _from_wire([8, 0, "alice", 1, 1, "", 0, [], False, [later, line.to_wire()], None])
+    assert read.message == State(more=False, digest=(line, line))
 
 
 def test_accusers_make_different_rumours_about_one_record() -> None:
@@ -108,7 +95,7 @@ def test_a_rumour_that_begins_as_a_known_one_and_is_longer_is_another_one() -> N
     longer = through(envelope(Rumour(member=known, accuser="carol")))
     assert longer.rumours[0].accuser == "carol"
     later = wire([*known.to_wire(), "carol", "what a later version adds"])
-    assert read_array(encode(later))[7] == (Rumour(member=known, accuser="carol"),)
+    assert _from_wire(later).rumours == (Rumour(member=known, accuser="carol"),)
 
 
 def test_numbers_that_are_equal_and_no_integers_are_refused_though_their_rumour_is_known() -> None:
@@ -118,7 +105,7 @@ def test_numbers_that_are_equal_and_no_integers_are_refused_though_their_rumour_
         claimed = record.to_wire()
         claimed[place] = wrong
         with pytest.raises(RemoteProtocolError):
-            read_array(encode(wire(claimed)))
+            _from_wire(wire(claimed))
 
 
 @pytest.mark.parametrize(
@@ -161,40 +148,11 @@ def test_cached_bytes_equal_the_wire_form() -> None:
 
 def test_items_appended_to_a_rumour_do_not_fill_the_cache() -> None:
     record = member("padded", Status.ALIVE, 1)
+    (known,) = _from_wire(wire([*record.to_wire(), "carol"])).rumours
+    assert known == Rumour(member=record, accuser="carol")
     for padding in (500, 2000, 60_000):
         padded = [*record.to_wire(), "carol", "x" * padding]
-        assert read_array(encode(wire(padded)))[7] == (Rumour(member=record, accuser="carol"),)
-    assert (known := _records.find(record.encoded, 1)) is not None
-    assert known[:2] == (record.encoded[1:], Rumour(member=record))
-
-
-def test_an_accuser_with_a_long_name_does_not_push_out_what_is_known() -> None:
-    records = [member("seen-as", Status.SUSPECT, incarnation) for incarnation in (1, 2)]
-    known = through(envelope(*(Rumour(member=record) for record in records))).rumours
-    accused = [Rumour(member=records[1], accuser=letter * 64) for letter in "abcdefghij"]
-    assert through(envelope(*accused)).rumours == tuple(accused)
-    assert through(envelope(accused[0])).rumours[0] is through(envelope(accused[0])).rumours[0]
-    assert (older := _records.find(records[0].encoded, 1)) is not None
-    assert older[1] is known[0]
-
-
-def test_items_of_later_versions_do_not_displace_cached_records() -> None:
-    records = [member("appended", Status.ALIVE, incarnation) for incarnation in (1, 2)]
-    through(envelope(*(Rumour(member=record) for record in records)))
-    for _ in range(10):
-        read_array(encode(wire([*records[1].to_wire(), "", "more"])))
-    assert _records.find(records[0].encoded, 1) is not None
-
-
-@pytest.mark.slow
-def test_many_large_records_do_not_overflow_the_cache() -> None:
-    known = _Recognition[int]()
-    for number in range(20_000):
-        encoded = encode(f"n{number % 5000}") + encode(number) + bytes(1000)
-        known.remember(encoded, 0, encoded, number)
-        assert known.find(encoded, 0) == (encoded, number, {})
-    held = [*known.latest.values(), *(each for older in known._older.values() for each in older)]
-    assert sum(len(encoded) for encoded, _, _ in held) <= 1 << 23
+        assert _from_wire(wire(padded)).rumours[0] is known
 
 
 # ------------------------------------------------------------------------------------ against a reader without memory
@@ -225,12 +183,18 @@ TELLING = bytes.fromhex("00 01 18 19 1b 20 40 5f 60 61 77 78 79 7f 80 85 86 87 8
 DAMAGED = st.just(b"") | st.sampled_from(TELLING).map(lambda byte: bytes([byte])) | st.binary(max_size=2)
 
 
-def understood(read: Callable[[bytes], object], body: bytes) -> str:
+def understood(body: bytes) -> str:
     """What is read of ``body``, with all types: True is equal to 1."""
     try:
-        return repr(_from_wire(read(body)))
-    except RemoteProtocolError:
+        return repr(_from_wire(decode(body)))
+    except ProtocolError:
         return "refused"
+
+
+def understood_afresh(body: bytes) -> str:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("swimring.swim.wire._read_rumour", Rumour.from_wire)
+        return understood(body)
 
 
 @pytest.mark.slow
@@ -239,8 +203,8 @@ def test_damaged_bytes_are_read_as_if_nothing_had_been_read_before(
     sent: Envelope, damages: list[tuple[float, int, bytes]]
 ) -> None:
     body = _encoded(sent)
-    assert understood(read_array, body) == understood(decode, body) == repr(sent)
+    assert understood(body) == understood_afresh(body) == repr(sent)
     for place, lost, instead in damages:
         at = int(place * len(body))
         body = body[:at] + instead + body[at + lost :]
-        assert understood(read_array, body) == understood(decode, body)
+        assert understood(body) == understood_afresh(body)
