@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from swimring.errors import StateUnavailable
-from swimring.ownership.leases.lease import DeadlineWatch
 from swimring.storage.timed_read import shortly_before
 
 if TYPE_CHECKING:
@@ -35,7 +34,7 @@ class _Call(NamedTuple):
     ends_at: float
 
 
-class StorageDeadlines(DeadlineWatch):
+class StorageDeadlines:
     """The running calls of durable keys that have a deadline, by the function that ends each."""
 
     def __init__(self, client: StorageClient, rows: Mapping[StateKey, OpenRow]) -> None:
