@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from swimring.errors import StateUnavailable
+from swimring.ownership.leases.lease import DeadlineWatch
 from swimring.storage.timed_read import shortly_before
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class _Call(NamedTuple):
     ends_at: float
 
 
-class StorageDeadlines:
+class StorageDeadlines(DeadlineWatch):
     """The running calls of durable keys that have a deadline, by the function that ends each."""
 
     def __init__(self, client: StorageClient, rows: Mapping[StateKey, OpenRow]) -> None:

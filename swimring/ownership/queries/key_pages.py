@@ -13,7 +13,7 @@ The caller sends the cursor of the last page as ``after``, and the cursor also s
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from swimring.errors import StateUnavailable
 from swimring.ownership.durable.announcement import Announcement
@@ -24,7 +24,6 @@ from swimring.service import Request, builtin_api
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from swimring.ownership.durable_keys import DurableKeys
     from swimring.ownership.leases.context import Context
 
     from .key_listing import KeyListing
@@ -33,10 +32,25 @@ _IN_STORAGE: Final = b"\xff" * 7
 """The cursor before the first row. The further byte before a key tells the empty key from this beginning."""
 
 
+class RowListing(Protocol):
+    """What a listing needs of `swimring.ownership.durable_keys`."""
+
+    def has_service(self, service: str) -> bool:
+        """Return whether this node declares durable keys of ``service``."""
+
+    async def list_keys(
+        self, service: str, *, after: bytes | None, prefix: bytes, may_lag: bool, with_starts: bool
+    ) -> tuple[list[bytes], bytes | None, str | None]:
+        """Return the next keys with a row; the last key that they cover, or None at the end; and any warning."""
+
+    async def without_rows(self, service: str, keys: list[bytes]) -> tuple[list[bytes], bool]:
+        """Return the keys in memory that `list_keys` need not name, and whether it may name some of them later."""
+
+
 class KeyPages:
     """Answers the callers of `TypedCaller.keys`."""
 
-    def __init__(self, context: Context, in_memory: KeyListing, durable: Callable[[], DurableKeys | None]) -> None:
+    def __init__(self, context: Context, in_memory: KeyListing, durable: Callable[[], RowListing | None]) -> None:
         self._context = context
         self._in_memory = in_memory
         self._durable = durable

@@ -17,7 +17,7 @@ import math
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
@@ -33,10 +33,10 @@ from .tunnel import open_tunnel
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
+    from swimring.identity import Address, NodeId
     from swimring.mux import Limits
     from swimring.net import Network
     from swimring.rpc.connections.connection import Connection
-    from swimring.rpc.pool.connection_pool import Pool
     from swimring.rpc.pool.dial import Dial
     from swimring.swim import Member
 
@@ -58,6 +58,23 @@ _DRAIN_TICK: Final = 0.05
 _LOG_EVERY: Final = 60.0
 
 _log = logging.getLogger("swimring.rpc")
+
+
+class _Pool(Protocol):
+    """The part of `Pool` that detours use. Its module imports this one."""
+
+    @property
+    def me(self) -> NodeId: ...
+    @property
+    def member(self) -> Callable[[str], Member | None]: ...
+    @property
+    def draining(self) -> trio.Event: ...
+    @property
+    def connections(self) -> tuple[Connection, ...]: ...
+    def current(self, name: str, generation: int) -> Connection | None: ...
+    async def connect(self, name: str, address: Address, generation: int) -> Connection: ...
+    def dial_again(self, member: Member) -> None: ...
+    async def connection_over(self, tunnel: Tunnel, member: Member, *, insists_on_tls: bool) -> Connection: ...
 
 
 @dataclass(slots=True)
@@ -89,7 +106,7 @@ class Detours:
 
     def __init__(
         self,
-        pool: Pool,
+        pool: _Pool,
         *,
         network: Network,
         nursery: trio.Nursery,
