@@ -7,13 +7,14 @@ from typing import Annotated
 
 import httpx
 import pytest
-from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Query
+from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Query, WebSocket
+from fastapi import Request as WebRequest
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.requests import HTTPConnection
 from fastapi.security import APIKeyHeader
 from pydantic import BaseModel, Field
 
-from swimring import Channel, ConfigError, Request, Service, asgi
+from swimring import Caller, Channel, ConfigError, Request, Service, asgi
 from swimring.asgi.program_state import publish
 from swimring.asgi.server.web_server import default_program
 from swimring.recipes import KeyValue, Presence, Topics
@@ -372,13 +373,59 @@ async def test_a_route_may_not_let_the_client_choose_what_a_hidden_route_gives(n
 
 
 @pytest.mark.parametrize(("of_own", "starts"), [([], False), ([Depends(signed_in)], True)])
-async def test_a_route_of_the_program_may_replace_a_generated_one_only_with_its_dependencies(of_own, starts):
+async def test_a_route_of_the_program_may_replace_a_generated_one_with_its_dependencies(of_own, starts):
     web = FastAPI()
     web.post("/notes/file", dependencies=of_own)(reads_nothing)
     web.post("/notes/file", dependencies=[Depends(reads_nothing)])(reads_nothing)  # two of its own are not compared
     web.include_router(asgi.routes(file, given={"tenant": signed_in}))
     refusal = await refusal_of(web)
     assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
+
+
+async def has_no_check(key: str, mesh: Annotated[Caller, Depends(asgi.mesh)]) -> None: ...
+
+
+async def checks_by_a_dependency(org: Annotated[str, Depends(reads_org)]) -> None: ...
+
+
+async def checks_a_header(token: Annotated[str | None, Header()] = None) -> None:
+    await signed_in()
+
+
+async def checks_a_cookie(session: Annotated[str | None, Cookie()] = None) -> None:
+    await signed_in()
+
+
+async def checks_the_connection(connection: HTTPConnection) -> None:
+    await signed_in()
+
+
+async def checks_the_request(request: WebRequest) -> None:
+    await signed_in()
+
+
+async def checks_the_socket(socket: WebSocket) -> None:
+    await signed_in()
+
+
+@pytest.mark.parametrize(
+    "own", [has_no_check, checks_by_a_dependency, checks_a_header, checks_a_cookie, checks_the_connection]
+)
+async def test_a_route_of_the_program_may_replace_a_generated_one_with_a_check_of_its_own(own):
+    web = FastAPI()
+    web.post("/notes/file")(own)
+    web.include_router(asgi.routes(file), dependencies=GUARD)
+    assert bool(await refusal_of(web)) == (own is has_no_check)
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_route_of_the_program_that_takes_the_request_or_the_socket_may_check_it(is_plain):
+    web = FastAPI()
+    (web.router.add_route if is_plain else web.add_api_route)("/notes/file", checks_the_request, methods=["POST"])
+    (web.router.add_websocket_route if is_plain else web.add_api_websocket_route)("/app/talk", checks_the_socket)
+    web.include_router(asgi.routes(file, talk), dependencies=GUARD)
+    async with running_program(web) as program:
+        assert (await program.post("/notes/file")).status == 401
 
 
 async def test_without_a_start_a_route_that_hides_a_guarded_one_refuses_its_requests():
