@@ -361,6 +361,12 @@ SHIFTS = {
     "an inserted flag": (statuses(*BOTH, kind=enum.Flag), statuses("LIST", *BOTH, kind=enum.Flag), True),
     "combined flags": (statuses(**BOTH, ALL=3, kind=enum.Flag), statuses(**BOTH, OWN=4, ALL=7, kind=enum.Flag), False),
     "unnamed bits": (statuses(OWN=6, kind=enum.Flag), statuses(EDIT=6, OWN=24, kind=enum.Flag), True),
+    "a union of unnamed bits": (
+        statuses(READ=3, WRITE=12, ALL=15, kind=enum.Flag),
+        statuses(READ=3, WRITE=12, OWN=48, ALL=63, kind=enum.Flag),
+        False,
+    ),
+    "nested bits": (statuses(READ=3, OWN=7, kind=enum.Flag), statuses(READ=3, EDIT=7, OWN=15, kind=enum.Flag), True),
     "keys": (dict[SHORT, account("cents")], dict[INSERTED, account("cents")], True),
     "a literal": (Literal[SHORT.PAID], Literal[INSERTED.PAID], True),
     "a registered enum": (by_name(statuses("A", "C")), by_name(statuses("A", "B", "C")), False),
