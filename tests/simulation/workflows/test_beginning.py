@@ -119,3 +119,29 @@ async def test_a_try_that_runs_under_the_name_of_one_that_has_just_ended_is_not_
             await jobs.job.result(one.node, "a")
             await jobs.flows.delete(one.node, "a")
     assert jobs.steps == ["a", "a"]
+
+
+async def test_a_hand_in_may_end_after_a_later_try_of_the_same_name(cluster, monkeypatch):
+    monkeypatch.setattr(workflow_service, "_new_token", lambda *_: "same")
+    jobs, began, may_end = Jobs(), trio.Event(), trio.Event()
+
+    @jobs.flows.middleware
+    async def delay_hand_in(request, call_next):
+        if request.message["cmd"] == "swimring.hand_in":
+            began.set()
+            await may_end.wait()
+        return await call_next(request)
+
+    [one] = await cluster.start(1, jobs.flows)
+    with trio.fail_after(20):
+        await jobs.job.start(one.node, "a", 2)
+        await trio.sleep(1)
+        await jobs.flows.cancel(one.node, "a", force=True)  # so no run takes the result of the step
+        await jobs.flows.delete(one.node, "a")
+        await began.wait()
+        for run_id in "ab":
+            await jobs.job.start(one.node, run_id, 0)
+            await jobs.job.result(one.node, run_id)
+            may_end.set()
+            await trio.sleep(1)
+    assert jobs.steps == ["a", "a", "b"]
