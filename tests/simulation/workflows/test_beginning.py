@@ -10,6 +10,7 @@ from swimring.recipes import Step, WorkflowRun, Workflows
 from swimring.recipes.workflows import service as workflow_service
 from swimring.recipes.workflows.execution.runner import Runner
 from swimring.service import builtin_api
+from swimring.testing import nothing_leaks
 from tests.support.monitoring.span_recorder import collecting
 from tests.support.recipes.workflow_shop import start
 
@@ -145,3 +146,23 @@ async def test_a_hand_in_may_end_after_a_later_try_of_the_same_name(cluster, mon
             may_end.set()
             await trio.sleep(1)
     assert jobs.steps == ["a", "a", "b"]
+
+
+async def test_a_run_counts_as_a_call_in_the_bound_of_tasks_of_a_simulation(cluster):
+    flows = Workflows("flows")
+
+    async def work(step: Step, part: int) -> None:
+        await trio.sleep(3)
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> None:
+        async with trio.open_nursery() as nursery:
+            for part in range(4):
+                nursery.start_soon(run.step, work, part)
+
+    [one] = await cluster.start(1, flows)
+    cluster.check(nothing_leaks(tasks=150))
+    for number in range(50):
+        await job.start(one.node, f"run {number}")
+    for number in range(50):
+        await job.result(one.node, f"run {number}")
