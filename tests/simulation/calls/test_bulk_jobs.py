@@ -1,7 +1,7 @@
 """The law of bulk jobs: work that waits never holds all that running work needs.
 
 A job that starts far more operations than the limits hold finishes, or fails soon with the name of the limit. Three
-kinds of job, which docs/reference/calls.md lists, may stall instead. They have to log their limit.
+kinds of job, which the reference and the specification of calls list, may stall instead. They have to log their limit.
 """
 
 import logging
