@@ -15,7 +15,7 @@ from tests.support.releases.busy_wallets import add, balance, locks, pay, transf
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
-pytestmark = [pytest.mark.slow, pytest.mark.release]
+pytestmark = pytest.mark.slow
 
 PAYERS, MANY = [f"payer {number}" for number in range(6)], [f"one of many {number}" for number in range(30)]
 
