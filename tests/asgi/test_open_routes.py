@@ -382,6 +382,15 @@ async def test_a_route_of_the_program_may_replace_a_generated_one_with_its_depen
     assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
 
 
+@pytest.mark.parametrize(("methods", "starts"), [(["GET", "POST"], False), (["GET", "PUT"], True)])
+async def test_a_route_with_several_methods_hides_a_generated_one_that_has_any_of_them(methods, starts):
+    web = FastAPI()
+    web.add_api_route("/notes/file", reads_nothing, methods=methods)
+    web.include_router(asgi.routes(file), dependencies=GUARD)
+    refusal = await refusal_of(web)
+    assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
+
+
 async def has_no_check(key: str, mesh: Annotated[Caller, Depends(asgi.mesh)]) -> None: ...
 
 
