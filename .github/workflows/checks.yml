@@ -23,9 +23,13 @@ jobs:
         with:
           fetch-depth: 0 # tests/compatibility takes the previous release from the history, and skips without it
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2 # for MongoDB and the newest Python
+      - uses: mamba-org/setup-micromamba@v2 # also for MongoDB
+        with:
+          environment-name: ci
+          create-args: --channel conda-forge python=3.15 nodejs=26
       - run: git config --system --add safe.directory '*'
       - run: bash .ci/run
+        shell: bash -el {0} # a login shell activates the environment
 
   newest-packages:
     if: github.event_name == 'schedule'
@@ -38,6 +42,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: pip install nox
       - run: nox -s versions -- newest -m 'not slow'

@@ -1,5 +1,5 @@
 # From the root of the repository:  docker build -f examples/deploy/Dockerfile -t ticker .
-FROM python:3.13-slim
+FROM python:3.15-slim
 WORKDIR /app
 COPY pyproject.toml README.md LICENSE ./
 COPY swimring swimring
