@@ -5,7 +5,6 @@ from typing import Final
 
 # These patterns are compiled by their first use, so that a node or command without a database starts sooner.
 _AS_OPTION: Final = r"""(?is)((?:password|\bpwd)\s*=|password["']\s*:).*"""
-# No possessive quantifier: Python 3.11.2, which Debian 12 has, matches those of groups wrongly.
 _AFTER_USER: Final = r"""(?sx)
     ^((?:[\w+]+:/ | (?![\w+]+:/))[^:]*:)  # the scheme, if there is one, and the user
     (?:.*(?=@) | (?!\d*(?:[/?,]|\Z))[^/]*)  # up to the last @; without one, a port that is no number"""

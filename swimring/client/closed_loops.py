@@ -69,7 +69,7 @@ def drop_tasks(roots: Collection[asyncio.Task[None]]) -> None:
 
 
 class _LoopClosed(BaseException):
-    """Ends a coroutine. Before Python 3.13, ``close`` would not reach an async generator that the coroutine awaits."""
+    """Ends a coroutine."""
 
 
 def _unwind(coroutine: Any) -> None:

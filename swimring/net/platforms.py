@@ -27,7 +27,7 @@ if sys.platform == "win32":
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 
-IP_PKTINFO: Final[int | None] = getattr(socket, "IP_PKTINFO", 8 if sys.platform == "linux" else None)  # from 3.12 on
+IP_PKTINFO: Final[int | None] = getattr(socket, "IP_PKTINFO", None)
 _UNSENT_ON_LOOPBACK: Final = 4 << 20
 """Bytes: the largest window of a stream, which is how much it may send before its reader confirms any."""
 _SIO_TCP_INITIAL_RTO: Final = 0x9800_0011

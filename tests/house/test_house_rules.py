@@ -124,7 +124,6 @@ def test_no_async_generator_yields_inside_a_with_block() -> None:
 
 
 MAY_LOOK_UP_BY_NAME = {
-    "namesakes.py: getattr(types, 'LazyImportType', None)": "a class of Python 3.15",
     "namesakes.py: getattr(owner, name)": "a module of the program, by a name in the program's code",
 }
 

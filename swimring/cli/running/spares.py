@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swimring._internal.override import override
+from typing import override
 from swimring.net import SystemHost
 from swimring.net.platforms import channel_to_parent
 from swimring.node import NodeProcess

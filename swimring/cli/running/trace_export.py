@@ -93,7 +93,7 @@ def _flush_at_exit(flush: Callable[[], object], *, within: float) -> None:
         exits.wait()
         flush()
 
-    # Python 3.12 starts no thread during its exit.
+    # Python starts no thread during its exit.
     thread = threading.Thread(target=flush_when_asked, name="swimring last spans", daemon=True)
     thread.start()
 

@@ -12,7 +12,6 @@ a declared error, which travels by its annotation. Items need no copy: they are 
 
 from __future__ import annotations
 
-import builtins
 import copy
 import gc
 import marshal
@@ -44,7 +43,7 @@ _KEYS: Final[Any] = type({}.keys())
 _VALUES: Final[Any] = type({}.values())
 _ITEMS: Final[Any] = type({}.items())
 _OTHER_CONTAINERS: Final = _KEYS, _VALUES, _ITEMS, ChainMap, UserDict, UserList, array
-_READ_ONLY_MAPS: Final = MappingProxyType, getattr(builtins, "frozendict", None)  # from Python 3.15 on
+_READ_ONLY_MAPS: Final = MappingProxyType, frozendict
 
 
 def copy_result(result: Any, *, as_received: bool) -> Any:

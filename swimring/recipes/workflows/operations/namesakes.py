@@ -32,8 +32,6 @@ _MOST_OBJECTS: Final = 2_000
 _MOST_ITEMS: Final = 100
 """Items of one list, tuple or dictionary that a search looks at."""
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "swimring", "trio"})
-_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)
-"""From Python 3.15 on, it stands among the globals until the first use of what it imports."""
 
 
 def origin_of(function: Any) -> str:
@@ -125,7 +123,7 @@ def _parts_of(owner: Any, names: frozenset[str]) -> Iterator[object]:
         yield from islice(owner.values(), _MOST_ITEMS)
     elif kind is partial:
         yield from (owner.func, owner.args, owner.keywords)
-    elif kind is _LAZY_IMPORT:
+    elif kind is types.LazyImportType:  # it stands among the globals until the first use of what it imports
         with suppress(Exception):  # it fails again where the program uses it
             yield owner.resolve()
     elif kind is ModuleType:

@@ -47,7 +47,7 @@ def _is_step(candidate: Any) -> bool:
     if not is_function(candidate):
         return False
     try:
-        # This comes first: from Python 3.14 on, reading a signature runs its annotations, and their lazy imports.
+        # This comes first: reading a signature runs its annotations, and their lazy imports.
         if not inspect.iscoroutinefunction(inspect.unwrap(candidate)) and not inspect.iscoroutinefunction(candidate):
             return False
         first, *_ = read_signature(candidate).parameters.values()
