@@ -9,7 +9,6 @@ Each SOURCE is a folder with another version of the package ``swimring``, which 
 
 from __future__ import annotations
 
-import inspect
 import os
 import subprocess
 import sys
@@ -59,7 +58,6 @@ async def count_bytecodes(folder: Path, *, has_file: bool) -> int:
     ):
         for _ in range(CALLS):
             await node.call(echo, "key", "hello")
-        inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
         sys.settrace(trace)
         try:
             for _ in range(CALLS):

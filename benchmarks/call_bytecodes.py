@@ -9,13 +9,12 @@ machine. The counts for 3 and 30 nodes come from a simulation, and leave out the
 # ruff: noqa: T201 - a program that prints
 from __future__ import annotations
 
-import inspect
 import json
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are read
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -48,7 +47,6 @@ async def fewest_bytecodes(call) -> int:
 
     for _ in range(CALLS):
         await call()
-    inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
     sys.settrace(trace)
     try:
         for _ in range(CALLS):

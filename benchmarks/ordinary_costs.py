@@ -24,7 +24,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
-from typing import Any, List, Optional  # noqa: UP035 - a quoted name in an older program
+from typing import Any, List, Optional
 
 import trio
 

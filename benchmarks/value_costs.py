@@ -5,7 +5,6 @@ counts leave out the rest of a call, and are means, so that they include the sam
 """
 
 # ruff: noqa: T201 - a program that prints
-import inspect
 import json
 import os
 import random
@@ -90,7 +89,6 @@ def mean_bytecodes(work) -> float:
 
     for _ in range(10):
         work()
-    inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
     sys.settrace(trace)
     try:
         for _ in range(ROUNDS):

@@ -7,7 +7,7 @@ the rooms from one start to the next.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from functools import partial
 from tempfile import TemporaryDirectory

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from swimring import Request, Service

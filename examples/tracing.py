@@ -66,7 +66,7 @@ class ZipkinExporter(SpanExporter):
         try:
             with urllib.request.urlopen(request, timeout=10):  # noqa: S310 - the URL is an argument
                 return SpanExportResult.SUCCESS
-        except (urllib.error.URLError, TimeoutError):
+        except urllib.error.URLError, TimeoutError:
             return SpanExportResult.FAILURE
 
 

@@ -1,4 +1,4 @@
-"""A casty node with counters, or a load generator for them, for the scenarios `kill` and `rolling`. Needs Python 3.12.
+"""A casty node with counters, or a load generator for them, for the scenarios `kill` and `rolling`.
 
 ``python -m benchmarks.chaos.casty_program node CLUSTER HOW ADDRESS SEED...``, and ``ask CLUSTER HOW SEED...``, which
 answers the commands of `load_generator` that these scenarios use. All other settings are casty's defaults.
@@ -202,7 +202,7 @@ class LoadGenerator:
                 async with asyncio.timeout(1.0):
                     value: int = await self._ref(key).ask(Read())
                     return value
-            except (Unavailable, TimeoutError):
+            except Unavailable, TimeoutError:
                 self._asked_again += 1
                 await asyncio.sleep(0.2)
 

@@ -56,14 +56,14 @@ class DeletedKeys:
         try:
             with trio.fail_after(_PATIENCE):
                 await self._node.call(counter_service.add, key)
-        except (CallError, trio.TooSlowError):
+        except CallError, trio.TooSlowError:
             return  # it may run later, and the key would exist again with good reason
         await trio.sleep(seconds)
         while True:
             try:
                 with trio.fail_after(_PATIENCE):
                     await self._node.call(counter_service.delete, key)
-            except (CallError, trio.TooSlowError):
+            except CallError, trio.TooSlowError:
                 await trio.sleep(0.1)
             else:
                 self.deleted.append(key)

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import random
 from itertools import islice
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from benchmarks.chaos.call_records import Book, arrivals
-from benchmarks.chaos.casty_comparison import Casty, beside, find_casty
+from benchmarks.chaos.casty_comparison import Casty, beside
 from benchmarks.chaos.durable import find_violations
 from benchmarks.chaos.scenarios import Found, Plan
 from benchmarks.rpc.installation import pip_install
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-
-def test_without_python_3_12_casty_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.rpc.installation.sys", SimpleNamespace(version_info=(3, 11)))
-    assert find_casty().missing == "it needs Python 3.12"
 
 
 def test_a_failed_installation_of_a_peer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ each line, and `valid` a validator in each line.
 A figure is the processor time of the caller, the nodes and the database server together, as the median of the rounds.
 A virtual machine can run at half its speed for a whole row. With --passes the rows take turns, and the least counts.
 swimring has TLS and metrics, and each call a time limit. The peers have only the time limit, and a write that they
-repeat counts twice. The rates at the end are by the wall clock. casty needs Python 3.12.
+repeat counts twice. The rates at the end are by the wall clock.
 """
 
 # ruff: noqa: T201 - a program that prints

@@ -2,7 +2,6 @@
 
 # ruff: noqa: TID251 - it measures time
 import gc
-import inspect
 import statistics
 import sys
 import time
@@ -56,7 +55,6 @@ def bytecodes(report, _server, *, shown=0):
         frame.f_trace_lines = False
         return step
 
-    inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
     sys.settrace(enter)
     try:
         yield

@@ -72,7 +72,7 @@ async def open_redis():
 
 
 def open_casty():
-    from .with_casty import open_actors  # it needs Python 3.12
+    from .with_casty import open_actors
 
     return open_actors()
 

@@ -2,7 +2,7 @@
 
 Two processes for each peer, on loopback, with the same small message. Peers take turns in every round, forwards and
 backwards, and what counts is the ratio of medians: times of one machine mean little on another, and little on a busy
-one. casty needs Python 3.12.
+one.
 
 Each system has one connection; HTTP/1.1 has one for each call in flight, and tentacoli sets ``TCP_NODELAY``. All send
 three fields and get two back. swimring runs its whole stack: a node on both sides, a key of the other node, 20 other

@@ -38,7 +38,7 @@ def pip_install(**requirements: str) -> str | None:
 
 def install_casty() -> str | None:
     """Make sure of casty; return why it is not there."""
-    return "it needs Python 3.12" if sys.version_info < (3, 12) else pip_install(casty="casty")
+    return pip_install(casty="casty")
 
 
 def npm_install(folder: Path, package: str, version: str) -> str | None:
@@ -53,7 +53,7 @@ def npm_install(folder: Path, package: str, version: str) -> str | None:
 def extract_release(folder: Path, commit: str) -> str | None:
     """Make sure that ``folder`` has the source and the tests of a commit; return why it does not."""
     if not folder.exists():
-        archive = folder.with_suffix(".zip")  # a tar file needs a filter, which Python has only from 3.11.4 on
+        archive = folder.with_suffix(".zip")
         parts = ("swimring", "tests")
         if (reason := _try("git", "-C", str(ROOT), "archive", "-o", str(archive), commit, *parts)) is not None:
             return reason

@@ -34,7 +34,7 @@ def tokens_of(prompt: str, wording: int) -> list[str]:
     return [f"{word} " for word in text.split()]
 
 
-async def complete(messages: Sequence[tuple[str, str]]) -> AsyncGenerator[str | ToolCall, None]:
+async def complete(messages: Sequence[tuple[str, str]]) -> AsyncGenerator[str | ToolCall]:
     """Yield the tokens that follow ``messages``, each of which has a kind and a text. A tool call comes last."""
     kind, prompt = messages[-1]
     for token in tokens_of(prompt, random.randrange(WORDINGS)):  # noqa: S311, TID251 - a simulation seeds it

@@ -26,7 +26,7 @@ class Outside:
         self.tool_was_used = trio.Event()
         self._complete, self._use_tool = model.complete, model.use_tool
 
-    async def complete(self, messages: list[tuple[str, str]]) -> AsyncGenerator[str | model.ToolCall, None]:
+    async def complete(self, messages: list[tuple[str, str]]) -> AsyncGenerator[str | model.ToolCall]:
         number = len(self.attempts)
         self.attempts.append("")
         async with aclosing(self._complete(messages)) as parts:

@@ -53,7 +53,7 @@ class Editor:
         for node in itertools.islice(itertools.cycle(self.cluster.nodes), self.doc.client_id, None):
             try:
                 await self.connect(*node.web_address.split(":"))
-            except* (OSError, trio.TooSlowError, websockets.HandshakeError, websockets.ConnectionClosed):
+            except* OSError, trio.TooSlowError, websockets.HandshakeError, websockets.ConnectionClosed:
                 await trio.sleep(0.5)
 
     async def connect(self, host: str, port: str) -> None:

@@ -35,7 +35,7 @@ async def bridge(socket: WebSocket, name: str, mesh: Annotated[Caller, Depends(a
                 if message := joiner.add(part):
                     await socket.send_bytes(message)
             nursery.cancel_scope.cancel()
-    except* (CallError, WebSocketDisconnect, trio.BrokenResourceError):
+    except* CallError, WebSocketDisconnect, trio.BrokenResourceError:
         code = 1012  # usually the document has moved. The editor connects again, and sends what was not saved
     with suppress(RuntimeError, WebSocketDisconnect):  # the editor may have closed first
         await socket.close(code)

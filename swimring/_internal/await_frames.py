@@ -7,9 +7,7 @@ import itertools
 import traceback
 from collections.abc import Callable, Iterator
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Final, TypeVar
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, Final
 
 _AWAITABLES: Final = frozenset({
     "coroutine", "generator", "async_generator",
@@ -75,13 +73,13 @@ def is_idle(task: Any) -> bool:
     return all(is_idle(child) for nursery in task.child_nurseries for child in nursery.child_tasks)
 
 
-def long_wait(function: F) -> F:
+def long_wait[F: Callable[..., Any]](function: F) -> F:
     """Mark a function in which a call may wait for any time, so that the dashboard does not report that call as old."""
     _LONG_WAITS.add(function.__code__)
     return function
 
 
-def long_poll(function: F) -> F:
+def long_poll[F: Callable[..., Any]](function: F) -> F:
     """Mark a `long_wait` that callers may end by their deadline, so that the dashboard only warns of such an end."""
     _LONG_POLLS.add(function.__code__)
     return long_wait(function)

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import functools
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-class BlockContext(AbstractAsyncContextManager[T]):
+class BlockContext[T](AbstractAsyncContextManager[T]):
     """Wraps an async context manager. Any use of it other than ``async with`` raises an error that shows the usage.
 
     The ``repr`` has the usage too, because an event loop that is given this object quotes it in its error.
@@ -69,7 +66,7 @@ class BlockContext(AbstractAsyncContextManager[T]):
         raise AttributeError(f"{self._function} opens a block and has no {name!r}: {self._usage}", name=name, obj=self)
 
 
-def opens_block(
+def opens_block[**P, T](
     usage: str,
 ) -> Callable[[Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]]:
     """Let the async context manager that a function returns say how it is used, if it is awaited or iterated over.

@@ -14,14 +14,13 @@ A call has a `CallTiming` only while an observer has the hook `CALL_TIMED`, or i
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
 
 from .value_class import value_class
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-T = TypeVar("T")
 
 Phase: TypeAlias = Literal["wait", "middleware", "load", "handler", "commit"]
 
@@ -65,7 +64,7 @@ class CallTiming:
         self._since = now
         self._phase = phase
 
-    async def enter_after(self, running: Awaitable[T], phase: Phase) -> T:
+    async def enter_after[T](self, running: Awaitable[T], phase: Phase) -> T:
         """Await ``running``, and begin ``phase`` however it ends."""
         try:
             return await running

@@ -7,9 +7,7 @@ the dashboard and ``swimring doctor`` choose their advice. An error without a ma
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final, TypeVar
-
-E = TypeVar("E", bound=Exception)
+from typing import Final
 
 _ATTRIBUTE: Final = "_swimring_failure_code"
 
@@ -26,7 +24,7 @@ class FailureCode(StrEnum):
     REPLACED = "replaced"
 
 
-def with_failure_code(code: FailureCode | None, error: E) -> E:
+def with_failure_code[E: Exception](code: FailureCode | None, error: E) -> E:
     """Give ``error`` a code, and return it."""
     setattr(error, _ATTRIBUTE, code)
     return error

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 
@@ -28,13 +28,11 @@ class _View(Protocol):
     def fileno(self) -> int: ...
 
 
-S = TypeVar("S", bound=_Socket)
-
 _sockets: Final[WeakSet[_Socket]] = WeakSet()
 _views: Final[WeakKeyDictionary[object, _View]] = WeakKeyDictionary()
 
 
-def close_in_forked_children(opened: S) -> S:
+def close_in_forked_children[S: _Socket](opened: S) -> S:
     """Return ``opened``, which children that are forked from now on close."""
     _sockets.add(opened)
     return opened

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-E = TypeVar("E", Exception, BaseException)
 
-
-def leaves_of(error: E | None) -> list[E]:
+def leaves_of[E: (Exception, BaseException)](error: E | None) -> list[E]:
     """Return the members of nested exception groups, or else ``error`` itself; nothing for None."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for member in error.exceptions for leaf in leaves_of(member)]
     return [] if error is None else [error]
 
 
-def single_error(error: E) -> E:
+def single_error[E: (Exception, BaseException)](error: E) -> E:
     """Return the only error inside a group, and inside groups in it; any other error unchanged."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = cast("E", error.exceptions[0])

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from swimring.errors import CallError
 
@@ -23,7 +23,6 @@ from .nested_errors import linked_errors
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
 
-E = TypeVar("E", bound=BaseException)
 
 _ATTRIBUTE: Final = "_swimring_quotes"
 _LOGGERS: Final = "asgi", "asyncio", "client", "codec", "node", "ownership", "recipes", "rpc", "service", "storage"
@@ -45,7 +44,7 @@ _HANDLER: Final = re.compile(r"[^\s:]+:\S.*?: ")
 _END_OF_ANNOTATION: Final = re.compile(r"[:;] | \(")
 
 
-def with_quote(quote: str, instead: str, error: E) -> E:
+def with_quote[E: BaseException](quote: str, instead: str, error: E) -> E:
     """Note that the log gets ``instead`` where the text of ``error`` has ``quote``, and return the error."""
     vars(error).setdefault(_ATTRIBUTE, {})[quote] = instead
     return error

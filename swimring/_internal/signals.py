@@ -14,14 +14,13 @@ import math
 import os
 import signal
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
     from types import FrameType
 
-T = TypeVar("T")
 
 ECHO_WITHIN: Final = 1.0
 """Seconds in which a further signal of the same kind is an echo."""
@@ -77,7 +76,7 @@ def _installed(number: int, handler: Callable[[int, FrameType | None], object]) 
 
 
 @contextmanager
-def not_in_forked_children(number: int, receiver: AbstractContextManager[T]) -> Iterator[T]:
+def not_in_forked_children[T](number: int, receiver: AbstractContextManager[T]) -> Iterator[T]:
     """Enter ``receiver``, which installs a handler for a signal. Children that are forked meanwhile do not get it."""
     earlier = signal.getsignal(number)
     if number == signal.SIGINT and getattr(earlier, "__module__", "").startswith("trio."):

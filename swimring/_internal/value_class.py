@@ -10,18 +10,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar, dataclass_transform, overload
+from typing import TYPE_CHECKING, Any, dataclass_transform, overload
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_T = TypeVar("_T")
-
 
 @overload
-def value_class(cls: type[_T], /) -> type[_T]: ...
+def value_class[T](cls: type[T], /) -> type[T]: ...
 @overload
-def value_class(*, kw_only: bool) -> Callable[[type[_T]], type[_T]]: ...
+def value_class[T](*, kw_only: bool) -> Callable[[type[T]], type[T]]: ...
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(field,))
 def value_class(cls: type[Any] | None = None, /, *, kw_only: bool = True) -> Any:
     """Create a dataclass with slots, with equality and hash by its fields.

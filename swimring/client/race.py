@@ -14,14 +14,13 @@ one is silent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-T = TypeVar("T")
 
 HEAD_START: Final = 0.25
 """Seconds between two attempts of the same rank, as RFC 8305 recommends."""
@@ -30,7 +29,7 @@ GROUP_HEAD_START: Final = 2.0
 _REPEAT_AFTER: Final = 1.0
 
 
-async def race(
+async def race[T](
     attempts: Sequence[Callable[[], Awaitable[T]]],
     *,
     tolerates: Callable[[Exception], bool],

@@ -143,7 +143,7 @@ async def _query(resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdat
     """
     try:
         answer = await resolver.resolve(name, kind, backend=_BACKEND)
-    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+    except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
         return []
     except dns.exception.DNSException as error:
         raise OSError(f"{name}: {error}") from error

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import trio
 from trio_util import RepeatedEvent
@@ -20,19 +20,18 @@ if TYPE_CHECKING:
 
     from swimring.swim import Member, MemberEvent
 
-E = TypeVar("E")
 
 QUEUE_LIMIT: Final = 256
 
 
 @dataclass(frozen=True)
-class _Unfinished(Generic[E]):
+class _Unfinished[E]:
     """Events that are computed as the listener takes them. They stay in the queue if the listener is cancelled."""
 
     slices: Iterator[E | None]
 
 
-class Subscription(Generic[E]):
+class Subscription[E]:
     """The events that one listener has not taken yet. Iterate it; it ends with the gossiper.
 
     Holds at most 256 events. The next one replaces them all by `Resynced`, with the members at the time when it is

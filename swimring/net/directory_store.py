@@ -10,7 +10,7 @@ import contextlib
 import errno
 import os
 import re
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 MAX_CONTENT: Final = 64 * 1024 * 1024
 """The most bytes in a file."""
@@ -95,7 +93,7 @@ class DirectoryStore:
         """See `swimring.service.Store.names`."""
         return await self._run(str(self.path), self._names)
 
-    async def _run(self, name: str, operation: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def _run[*Ts, T](self, name: str, operation: Callable[[*Ts], T], *args: *Ts) -> T:
         try:
             return await trio.to_thread.run_sync(operation, *args, limiter=self._thread)
         except OSError as error:

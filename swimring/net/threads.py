@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 
 import trio
 from trio.lowlevel import start_thread_soon  # a simulation replaces this name
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
     from outcome import Outcome
 
-T = TypeVar("T")
 
 THREADS: Final = 40
 """The threads of one purpose. Further work waits. A thread whose caller has left counts until it ends."""
@@ -39,7 +38,7 @@ def threads_for(purpose: _Purpose) -> trio.CapacityLimiter:
     return limiters[process, purpose]
 
 
-async def start_in_thread(
+async def start_in_thread[T](
     work: Callable[[], T], limiter: trio.CapacityLimiter, on_end: Callable[[Outcome[T]], None]
 ) -> None:
     """Start ``work`` in a thread, and call ``on_end`` in the event loop afterwards. It yields only for ``limiter``."""
@@ -67,7 +66,7 @@ async def start_in_thread(
 
 
 @trio.lowlevel.enable_ki_protection
-async def run_in_thread(work: Callable[[], T], limiter: trio.CapacityLimiter) -> T:
+async def run_in_thread[T](work: Callable[[], T], limiter: trio.CapacityLimiter) -> T:
     """Do as `trio.to_thread.run_sync` with ``abandon_on_cancel=True``, for ``work`` that needs no `trio.from_thread`.
 
     That function yields even for a free limiter, and renames its thread twice, which each write to SQLite would pay.

@@ -10,7 +10,7 @@ Workers cannot share a port, a name or a folder. So each has a number, from 1, a
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from swimring.discovery import loopback_seeds
 from swimring.errors import ConfigError
@@ -19,7 +19,6 @@ from swimring.identity import Address
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-_Seed = TypeVar("_Seed")
 
 MAX_WORKERS: Final = 64
 _NUMBERED: Final = {"name": "{}-{}", "unix_socket": "{}-{}", "state": "{}/{}"}
@@ -68,10 +67,10 @@ def add_to_port(setting: str, text: str, offset: int, *, default: int) -> str:
     return str(Address(address.host, address.port + offset)) if address.port else text
 
 
-def worker_seeds(addresses: Sequence[Address], number: int, join: Iterable[_Seed]) -> tuple[Address | _Seed, ...]:
+def worker_seeds[Seed](addresses: Sequence[Address], number: int, join: Iterable[Seed]) -> tuple[Address | Seed, ...]:
     """Return what the worker ``number`` joins: the others, and ``join`` or, if that is empty, the default ports."""
     own = addresses[number - 1]
-    seeds: list[Address | _Seed] = []
+    seeds: list[Address | Seed] = []
     for address in addresses:
         if address != own:
             seeds.append(Address(_REACHED_AT.get(address.host, address.host), address.port))

@@ -128,7 +128,7 @@ def route_of(scope: Mapping[str, Any]) -> Any:
         if "fastapi" in scope and "effective_route_context" in scope["fastapi"]:
             return getattr(scope["fastapi"]["effective_route_context"], "path", "") or scope["route"].path
         return scope["route"].path
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return scope.get("path_template", OTHER)  # Litestar
 
 

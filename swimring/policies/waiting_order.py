@@ -20,11 +20,9 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from .admission import LATE, PROOF_LASTS, SIMILAR
-
-T = TypeVar("T")
 
 LONG_WAIT: Final = 0.25
 """The part of its time that a waiter must have spent in the line, for the line to be the cause of its time-out."""
@@ -35,7 +33,7 @@ class _Wait(NamedTuple):
     time: float
 
 
-class WaitingOrder(Generic[T]):
+class WaitingOrder[T]:
     """The waiters of one line. Each of them costs constant time."""
 
     __slots__ = ("_in_order", "_of_spell", "_time", "_until")

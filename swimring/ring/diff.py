@@ -8,7 +8,7 @@ with other replicas, whose copies have to be moved as well.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
 
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from .hashring import HashRing
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +110,7 @@ def reassigned_ranges(old: HashRing, new: HashRing, *, copies: int) -> tuple[Rea
     return tuple(found)
 
 
-def _overlaps(before: Iterator[tuple[int, _T]], after: Iterator[tuple[int, _T]]) -> Iterator[tuple[int, int, _T, _T]]:
+def _overlaps[T](before: Iterator[tuple[int, T]], after: Iterator[tuple[int, T]]) -> Iterator[tuple[int, int, T, T]]:
     """Merge two partitions of the circle. For each common piece, yield its start, its end and its value in both."""
     old_end, source = next(before)
     new_end, target = next(after)

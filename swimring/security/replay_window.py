@@ -7,12 +7,10 @@ window*, as in IPsec (RFC 4303, section 3.4.3). Anything older is refused.
 
 from __future__ import annotations
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 WINDOW: Final = 64
 _BITS: Final = (1 << WINDOW) - 1
-
-Sender = TypeVar("Sender")
 
 
 class ReplayWindow:
@@ -46,7 +44,7 @@ class ReplayWindow:
         return True
 
 
-class Windows(Generic[Sender]):
+class Windows[Sender]:
     """Replay windows of the senders that sent most recently."""
 
     def __init__(self, capacity: int) -> None:

@@ -82,5 +82,5 @@ def _from_hex(word: str) -> bytes | None:
 def _from_base64(word: str) -> bytes | None:
     try:
         return base64.b64decode(word.translate(str.maketrans("-_", "+/")), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None

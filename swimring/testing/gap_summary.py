@@ -37,7 +37,7 @@ class GapSummary:
         self._used_fixtures: set[str] = set()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
         """Collect the gaps while the test runs."""
         from .runtime.gaps import collecting_gaps  # noqa: PLC0415 - imported when a test needs it
 

@@ -160,7 +160,7 @@ def check_a_pair(rng, *, is_input, compare=is_compatible):
     for _ in range(12 if compare(written, read, is_input=is_input) else 0):
         try:
             wire = decode(encode(writer.dump(value(rng))))
-        except (ShapeError, pydantic.ValidationError):  # the sender's own bounds exclude it
+        except ShapeError, pydantic.ValidationError:  # the sender's own bounds exclude it
             continue
         reader.load(wire)
         count += 1

@@ -60,8 +60,7 @@ class Entries(dict):
 
 
 def origin_on(base, *default):
-    documented = {"__doc__": "Without this, Python 3.11.2 asks a built-in base for its signature."}
-    value = make_dataclass("Origin", [("path", str, *default)], bases=(base,), namespace=documented, init=False)()
+    value = make_dataclass("Origin", [("path", str, *default)], bases=(base,), init=False)()
     value.path = "a"
     return value
 

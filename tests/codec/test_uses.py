@@ -59,7 +59,7 @@ def round_trips(use, hooks, seeds):
         try:
             validator = compile_validator(kind, form=form_of(USES[use.name]))
             raw = encode(validator.dump(value))
-        except (ConfigError, ShapeError):
+        except ConfigError, ShapeError:
             continue
         try:
             back = validator.load(decode(raw))

@@ -18,7 +18,7 @@ def extract(commit: str, folder: Path, *paths: str) -> Path:
     """Extract ``paths`` of ``commit`` from the history of this checkout; skip the test if that is missing."""
     try:
         done = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         pytest.skip(f"there is no git history that reaches the release {commit}")
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], cwd=folder, input=done.stdout, check=True)

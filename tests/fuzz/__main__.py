@@ -1,6 +1,6 @@
 """Coverage-guided fuzzing of one target for as long as one likes: `python -m tests.fuzz TARGET [libFuzzer options]`.
 
-It needs atheris, which not every Python has; `nox -s tool -- fuzz TARGET` installs it. What it finds is
+It needs atheris, which not every Python has; `nox -s fuzz -- TARGET` installs it. What it finds is
 a file `crash-…` in the working directory: name it as an option to see it again.
 """
 

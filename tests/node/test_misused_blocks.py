@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, cast
 
@@ -65,8 +64,7 @@ async def test_any_other_use_names_the_right_one(use: Any) -> None:
 
 @pytest.mark.parametrize(("context", "usage"), [(open_node, "as node"), (connect, "as mesh")])
 def test_an_event_loop_that_gets_a_block_shows_how_it_is_written(context: Any, usage: str) -> None:
-    refusal = TypeError if sys.version_info >= (3, 14) else ValueError  # `asyncio.run` awaits any awaitable there
-    with pytest.raises(refusal, match=rf"async with .* {usage}"):
+    with pytest.raises(TypeError, match=rf"async with .* {usage}"):
         asyncio.run(context())
     with pytest.raises(TypeError, match=rf"async with .* {usage}"):
         trio.run(context())

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - handlers' annotations are read
+from collections.abc import AsyncIterator
 
 import pytest
 import trio

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - handlers are read
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import pytest
@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from swimring import DeadlineExceeded, Request, Service
 from swimring.observe import Traffic
 from swimring.observe.metrics import Metrics
-from swimring.testing import SimulatedNetwork  # noqa: TC001
+from swimring.testing import SimulatedNetwork
 from tests.support.monitoring.span_recorder import collecting
 from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 

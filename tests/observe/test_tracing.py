@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator  # noqa: TC003 - handlers are read
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -18,7 +18,7 @@ from swimring.mux import CallHeader, encode_fields
 from swimring.observe.metrics import Metrics
 from swimring.observe.tracing import MAX_METHODS, OTHER, Tracing
 from swimring.service import Request, Service
-from swimring.testing import SimulatedNetwork  # noqa: TC001
+from swimring.testing import SimulatedNetwork
 from swimring.tracing import current_trace
 from tests.support.calls.direct_client import outsider_at
 from tests.support.monitoring.span_recorder import Collector, collecting

@@ -1,9 +1,7 @@
 """Annotations of other teams' code: inherited arguments, iterables, recursive aliases, names without a value."""
 
-import sys
 from datetime import datetime
-from textwrap import indent
-from typing import get_args, get_type_hints
+from typing import get_type_hints
 
 import pytest
 
@@ -73,8 +71,6 @@ def test_the_refusal_of_a_naive_datetime_has_advice():
 
 def test_a_recursive_alias_is_refused_in_one_line():
     alias = "type Value = list[Value] | int"
-    if sys.version_info < (3, 12):
-        alias = "Value = type('TypeAliasType', (), {'__name__': 'Value'})()\nValue.__value__ = list[Value] | int"
     own = program(alias, GET)
     with pytest.raises(ConfigError, match=r"\A.*an alias that contains itself.*\Z"):
         contract_source(own.app)
@@ -89,8 +85,6 @@ def test_writing_compiles_a_class_a_few_times_however_many_defaults_lead_to_it(m
     assert len(compiled) < 10
 
 
-@pytest.mark.newer_python
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations where they stand")
 def test_only_the_annotations_of_values_need_a_value():
     source = """
     from swimring.recipes import Workflows
@@ -123,7 +117,6 @@ def handler_with(annotation):
 
 TAG = "@dataclass\nclass Tag: name: str\n"
 LABEL = "@dataclass\nclass Label: name: str\n"
-"""No alias quotes this class. The modules of earlier tests stay loaded, and some have an alias with `Tag`."""
 
 
 @pytest.mark.parametrize("as_text", [False, True])
@@ -140,84 +133,14 @@ def test_a_quoted_class_in_an_alias_of_the_same_module_is_that_of_this_module():
     assert own.get.signature.fields["tag"] == own.Note | None
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
 @pytest.mark.parametrize("as_text", [False, True])
-def test_a_quoted_class_in_an_imported_alias_is_that_of_the_alias(as_text):
-    def tag_of(source):
-        return service_module(source, as_text=as_text).get.signature.fields["tag"].__args__[0]
-
-    # A class evaluates its references anew, whatever earlier tests have left in the cache of `typing`.
-    models = service_module(f"{TAG}Maybe = Optional['Tag']\n@dataclass\nclass Post: tag: Maybe", as_text=as_text)
-    compile_validator(models.Post)
-    name = models.__name__
-    assert tag_of(f"from {name} import Maybe\n{TAG}" + handler_with("Maybe")) is models.Tag
-    assert tag_of(f"import {name}\n{TAG}" + handler_with(f"{name}.Maybe")) is models.Tag
-    assert tag_of(f"from {name} import Maybe\n" + handler_with("Maybe")) is models.Tag
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-def test_an_alias_that_a_factory_imports_keeps_its_class():
-    models = service_module(f"{TAG}Maybe = Optional['Tag']\nclass Post: tag: Maybe", as_text=False)
-    get_type_hints(models.Post)
-    body = indent(f"from {models.__name__} import Maybe\n{handler_with('Maybe')}\nreturn get", "    ")
-    own = service_module(f"{TAG}def create():\n{body}", as_text=False)
-    assert own.create().signature.fields["tag"] == models.Tag | None
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-def test_an_alias_in_an_imported_class_keeps_its_class():
-    badge = "@dataclass\nclass Badge: name: str\n"
-    source = f"{badge}class Types: Maybe = Optional['Badge']\n" + handler_with("Types.Maybe")
-    models = service_module(source, as_text=False)
-    own = service_module(f"from {models.__name__} import Types\n{badge}" + handler_with("Types.Maybe"), as_text=False)
-    assert own.get.signature.fields["tag"] == models.Badge | None
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-@pytest.mark.parametrize(
-    ("alias", "annotation"),
-    [
-        ("list[Optional['Tag']]", "Tags"),
-        ("list[Optional['Tag']]", "Tags, other: Optional['Tag'] = None"),
-        ("t.Union[int, 'Tag']", "Optional[Tags]"),
-        ("t.Union[int, t.List['Tag']]", "Optional[Tags]"),
-        ("dict[t.TypeVar('T'), t.List['Tag']]", "Tags[str]"),
-        ("t.Annotated[t.List['Tag'], 'some']", "t.Annotated[Tags, 'more']"),
-    ],
-)
-def test_a_quoted_class_deep_inside_an_imported_alias_is_that_of_the_alias(alias, annotation):
-    def classes_in(hint):
-        return {hint}.union(*map(classes_in, get_args(hint)))
-
-    models = service_module(f"import typing as t\n{TAG}Tags = {alias}\nclass Post: tags: Tags", as_text=False)
-    get_type_hints(models.Post)
-    imports = f"import typing as t\nfrom {models.__name__} import Tags\n"
-    own = service_module(imports + TAG + handler_with(annotation), as_text=False)
-    assert classes_in(own.get.signature.fields["tag"]) & {models.Tag, own.Tag} == {models.Tag}
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-def test_an_alias_keeps_its_class_through_a_third_module():
-    models = service_module(f"{TAG}Maybe = Optional['Tag']\nclass Post: tag: Maybe", as_text=False)
-    get_type_hints(models.Post)
-    schemas = service_module(f"from {models.__name__} import Maybe\nMany = list[Maybe]", as_text=False).__name__
-    for imports, annotation in (f"import {schemas}", f"list[{schemas}.Maybe]"), (f"from {schemas} import Many", "Many"):
-        own = service_module(f"{imports}\n{TAG}" + handler_with(annotation), as_text=False)
-        assert own.get.signature.fields["tag"] == list[models.Tag | None]
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-@pytest.mark.parametrize("definition", [TAG, "from datetime import date as Tag", "Tag = int | str"])
-@pytest.mark.parametrize("other_meaning", [TAG, "import datetime as Tag\n"])
-def test_an_alias_keeps_a_type_that_is_defined_elsewhere(definition, other_meaning):
-    types = service_module(definition, as_text=False)
-    source = f"import typing as t\nfrom {types.__name__} import Tag\nTags = t.List['Tag']\nclass Post: tags: Tags"
-    models = service_module(source, as_text=False)
-    get_type_hints(models.Post)
-    name = models.__name__
-    for imports, annotation in (f"from {name} import Tags", "Tags"), (f"import {name}", f"{name}.Tags"):
-        own = service_module(f"{imports}\n{other_meaning}" + handler_with(annotation), as_text=False)
-        assert get_args(own.get.signature.fields["tag"]) == (types.Tag,)
+def test_a_quoted_class_in_an_imported_alias_needs_an_import_unless_type_declares_the_alias(as_text):
+    models = service_module(f"{TAG}Quoted = Optional['Tag']\ntype Declared = Tag | None", as_text=as_text)
+    imports = f"from {models.__name__} import Declared, Quoted\n"
+    with pytest.raises(ConfigError, match=r"Tag.*import what they name"):
+        service_module(imports + handler_with("Quoted"), as_text=as_text)
+    own = service_module(imports + TAG + handler_with("Declared"), as_text=as_text)
+    assert compile_validator(own.get.signature.fields["tag"]).load({"name": "a"}) == models.Tag("a")
 
 
 def test_only_a_name_with_two_meanings_makes_its_module_search_the_others_and_only_once():

@@ -6,9 +6,9 @@ import enum
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from decimal import Decimal  # noqa: TC003 (registering a handler evaluates the annotations of its dataclasses)
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, ParamSpec, TypeVar
-from uuid import UUID  # noqa: TC003 (as above)
+from uuid import UUID
 
 import pytest
 from hypothesis import given

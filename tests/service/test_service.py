@@ -511,7 +511,6 @@ async def test_a_handler_has_a_deep_copy_while_its_service_is_served(cluster) ->
         assert service_of(made) is served
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it warns of a copy of itertools.count, or refuses it")
 async def test_a_deep_copy_of_a_service_has_its_own_handlers() -> None:
     template = Tally()
     made = copy.deepcopy(template)

@@ -103,7 +103,6 @@ def test_a_malformed_copy_is_refused(record: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.newer_python
 def test_a_copy_takes_about_as_much_memory_as_it_counts() -> None:
     class Ring:
         def position(self, key: bytes) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator  # noqa: TC003 - the signature of a handler is read when it runs
+from collections.abc import AsyncIterator
 
 import pytest
 import trio

@@ -134,7 +134,7 @@ async def attempt(ask):
     with trio.move_on_after(2):
         try:
             return await ask()
-        except (OSError, httpx.ConnectError, trio_websocket.HandshakeError):
+        except OSError, httpx.ConnectError, trio_websocket.HandshakeError:
             return "refused"
     return "silence"
 
@@ -299,8 +299,6 @@ def test_random_numbers_repeat_with_the_seed_and_differ_by_host_and_life():
     assert len({value for values in first + other for value in values}) == 32
 
 
-@pytest.mark.newer_python
-@pytest.mark.skipif(not hasattr(uuid, "uuid7"), reason="needs Python 3.14")
 def test_uuid7_has_the_time_of_the_host_whatever_was_drawn_before():
     async def draw():
         return uuid.uuid7()

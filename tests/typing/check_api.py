@@ -6,7 +6,7 @@ mypy --strict and pyright strict check them; `test_api.py` runs them.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""casty: a node in each process, asks routed by key to actors of the other one. It needs Python 3.12.
+"""casty: a node in each process, asks routed by key to actors of the other one.
 
 An actor handles one message at a time, so each of those who ask at the same time has an actor of its own.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are read
+from collections.abc import AsyncIterator
 from time import perf_counter
 
 import trio

@@ -85,5 +85,5 @@ def parse_value(kind: Kind, text: str, *, setting: str, where: str = "") -> Any:
     """
     try:
         return _PARSERS[kind](text)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise ConfigError(setting, text, f"{where}it takes {kind.value}") from None

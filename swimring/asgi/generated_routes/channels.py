@@ -263,7 +263,7 @@ async def _parse_or_none(text: str, max_size: int) -> Any:
 async def _send_unless_ended(sending: Awaitable[None]) -> None:
     try:
         await sending
-    except (InvalidRequest, LocalProtocolError):  # the item cannot be encoded
+    except InvalidRequest, LocalProtocolError:  # the item cannot be encoded
         raise
     except Exception:  # noqa: BLE001 - the call has ended, and `_to_client` gets the reason
         return

@@ -12,7 +12,7 @@ disadvantages, and each has a function here:
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from swimring.codec import RESULT, classes_in, compile_validator, lacks_serializer, read_input_mark
 from swimring.errors import ConfigError
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from swimring.service import BaseEndpoint
-
-T = TypeVar("T")
 
 
 def for_route(endpoint: BaseEndpoint[...], given: Collection[str]) -> BaseEndpoint[...]:
@@ -40,7 +38,7 @@ def for_route(endpoint: BaseEndpoint[...], given: Collection[str]) -> BaseEndpoi
     return for_web(endpoint, given)
 
 
-def without_extra_fields(write: Callable[[Any], T], hint: object) -> Callable[[Any], T]:
+def without_extra_fields[T](write: Callable[[Any], T], hint: object) -> Callable[[Any], T]:
     """Return ``write``, which gets the models of contracts without the fields that ``extra="allow"`` has let in.
 
     Such a field may be one that a newer service declares and excludes. The models of the program itself keep theirs.

@@ -117,7 +117,7 @@ def plan_for(route: APIRoute, scope: Scope) -> DependencyPlan | None:
                 note_fallback("fastapi", _SLOWER)
             is_plain = _CAN_READ_FIELDS and all(map(_is_plain, dependant.dependencies))
             setattr(inclusion, _PLAN, DependencyPlan(dependant) if is_plain else None)
-    except (AttributeError, TypeError):  # a FastAPI with other private classes
+    except AttributeError, TypeError:  # a FastAPI with other private classes
         note_fallback("fastapi", _SLOWER)
         return None
     plan: DependencyPlan | None = getattr(inclusion, _PLAN)

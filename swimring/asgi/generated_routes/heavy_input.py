@@ -10,7 +10,7 @@ not heavy. Nor is any input in a simulation, whose clock stands still while code
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import anyio.to_thread
@@ -21,7 +21,6 @@ from swimring.codec import read_json
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 _LARGE: Final = 64 * 1024
 """The length up to which a text is never heavy."""
@@ -74,7 +73,7 @@ async def parse(text: str | bytes) -> Any:
     return HeavyObject(content) if type(content) is dict and anyio.current_time() - began > _SLOW else content
 
 
-async def convert(function: Callable[[], T], *, runs_program_code: bool) -> T:
+async def convert[T](function: Callable[[], T], *, runs_program_code: bool) -> T:
     """Run one stage of a conversion, normally in a worker thread.
 
     Code of the user, such as a validator, may not be safe in a thread. A stage that runs such code stays in the event

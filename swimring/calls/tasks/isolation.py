@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from .event_loop import EventLoop
 
-T = TypeVar("T")
 
 LEFT_OPEN: Final = (
     "a cancel scope or a nursery was left open, probably by a generator that yields inside it: "
@@ -30,7 +29,7 @@ LEFT_OPEN: Final = (
 )
 
 
-async def run_apart(
+async def run_apart[T](
     event_loop: EventLoop, function: Callable[[], Awaitable[T]], *, name: str, context: Context | None = None
 ) -> T:
     """Await ``function()`` in a child task, and return its result or raise its error, without a group around it.

@@ -89,7 +89,7 @@ class GossipPinger:
                     # A router has dropped the large pings and reported its limit. Further ones go in fragments.
                     reply = PingReply(mtu=reply.mtu)
                     await self._exchange(udp, self._datagrams(member, others, largest), others, reply)
-        except (OSError, UnicodeError, anyio.BrokenResourceError, anyio.ClosedResourceError):
+        except OSError, UnicodeError, anyio.BrokenResourceError, anyio.ClosedResourceError:
             pass  # no process listens there, or the address is invalid: the reply is that of a silent member
         reply.missed -= reply.reached
         return reply
@@ -118,7 +118,7 @@ class GossipPinger:
             while not (reply.small == reply.large == PINGS and len(reply.reached) == len(others)):
                 try:
                     envelope = self._codec.read_datagram(await udp.receive())
-                except (BytesRefused, anyio.BrokenResourceError):
+                except BytesRefused, anyio.BrokenResourceError:
                     continue
                 if envelope.sequence >= _FIRST_RELAYED:
                     if not others:

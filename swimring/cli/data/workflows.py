@@ -240,7 +240,7 @@ def _change_and_report(
 def _read_json(text: str, *, option: str, parse_float: Callable[[str], object]) -> object:
     try:
         return json.loads(text, parse_float=parse_float)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(option, text, "JSON; a text needs its quotes, as in '\"paid\"'") from None
 
 

@@ -214,5 +214,5 @@ def _label_record(line: str, label: str) -> str | None:
     """Return a line that is a JSON object with the further field ``worker``; None for any other line."""
     try:
         return json.dumps({**json.loads(line), "worker": label}) if line.startswith("{") else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

@@ -69,7 +69,7 @@ def drop_bytecode(changed: Iterable[Path]) -> None:
 
 async def watch_files(
     folder: Path, stop: trio.Event, *, on_failure: Callable[[str], None]
-) -> AsyncGenerator[list[Path], None]:
+) -> AsyncGenerator[list[Path]]:
     """Yield the changed modules and pages below `folder` until `stop`, also those changed between two iterations.
 
     If the system cannot watch the folder, this ends, and `on_failure` gets the explanation.

@@ -20,11 +20,10 @@ import site
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, override
 
 import trio
 
-from typing import override
 from swimring.net import SystemHost
 from swimring.net.platforms import channel_to_parent
 from swimring.node import NodeProcess

@@ -301,7 +301,7 @@ class BoundedValidation:
             part = _with_bound(part, is_counted=id(original) in counted)
             if id(original) in tagged:
                 tags = [tags_of(choice, self._by_reference) for choice in original["choices"]]
-                part["choices"] = list(map(with_tag_check, part["choices"], tags))
+                part["choices"] = list(map(with_tag_check, part["choices"], tags, strict=False))
             if id(original) in self._recursive_unions:
                 return _wrapped(_count_steps, part)
             return part
@@ -453,7 +453,7 @@ def _count_errors(item: object, validate: Callable[[object], object]) -> object:
     before = tally.held
     try:
         made = _pass_through(item, validate)
-    except (PydanticOmit, PydanticUseDefault):
+    except PydanticOmit, PydanticUseDefault:
         tally.held = before
         raise
     except ValidationError as error:

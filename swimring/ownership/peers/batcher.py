@@ -6,7 +6,7 @@ So no item waits longer than for one reply, and batches grow with the load.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from swimring._internal.clean_tasks import start_clean
 
@@ -15,13 +15,12 @@ if TYPE_CHECKING:
 
     import trio
 
-T = TypeVar("T")
 
 MAX_BYTES: Final = 256 * 1024
 """In one message, unless a single item is larger."""
 
 
-def portions(items: Iterable[T], cost: Callable[[T], int], *, at_once: int) -> Iterator[list[T]]:
+def portions[T](items: Iterable[T], cost: Callable[[T], int], *, at_once: int) -> Iterator[list[T]]:
     """Split ``items`` into parts of at most ``at_once`` items and, by ``cost``, `MAX_BYTES`, but at least one item."""
     portion: list[T] = []
     size = 0
@@ -36,7 +35,7 @@ def portions(items: Iterable[T], cost: Callable[[T], int], *, at_once: int) -> I
         yield portion
 
 
-class PeerBatcher(Generic[T]):
+class PeerBatcher[T]:
     """A queue and a sending task for each peer that has queued items.
 
     The queues are unbounded here: the callers of `put` bound them.

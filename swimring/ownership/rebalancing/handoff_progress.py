@@ -55,7 +55,7 @@ class Progress:
         """End the iterations of all readers."""
         self._state.value = self.now, True
 
-    async def changes(self) -> AsyncGenerator[HandOff, None]:
+    async def changes(self) -> AsyncGenerator[HandOff]:
         """Yield the current progress and each change, until the hand-off is over."""
         last = None
         while True:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from swimring.ownership.activation.activation import Activation
     from swimring.rpc import IncomingCall
 
-T = TypeVar("T")
 
 NO_TURN: Final = 0
 """The number of no turn."""
@@ -287,7 +286,7 @@ async def _take_for_block(key: Activation, *, is_call: bool) -> None:
     raise key.lost()
 
 
-def watch_for_deadlock(
+def watch_for_deadlock[T](
     key: Activation, wait: Callable[[], Awaitable[T]], outer_turns: tuple[int, ...], call: IncomingCall | None
 ) -> Callable[[], Awaitable[T]]:
     """Return ``wait`` in a form that the search for deadlocks sees, and can end with `InvalidRequest`."""

@@ -159,7 +159,7 @@ def _slots_of(kind: type) -> dict[str, MemberDescriptorType]:
 
 def _refill(container: Any, items: Collection[Any]) -> None:
     # A container is emptied only if it has to be: another handler may be waiting in the middle of a loop over it.
-    has_changed = len(container) != len(items) or not all(map(is_, container, items))
+    has_changed = len(container) != len(items) or not all(map(is_, container, items, strict=False))
     if has_changed:
         container.clear()
     if isinstance(items, dict):
@@ -183,5 +183,5 @@ def is_immutable(value: object) -> bool:
         return False
     try:
         return all(is_immutable(getattr(value, field.name)) for field in dataclasses.fields(value))  # type: ignore[arg-type]
-    except (AttributeError, RecursionError):  # a field with ``init=False`` is not set, or leads back to its object
+    except AttributeError, RecursionError:  # a field with ``init=False`` is not set, or leads back to its object
         return False

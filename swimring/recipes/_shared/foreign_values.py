@@ -7,12 +7,10 @@ leaves that value out and goes on, and the log says so once.
 from __future__ import annotations
 
 import logging
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from swimring import RemoteProtocolError, Serializer
 from swimring.service.recipe_interface import counted_size
-
-T = TypeVar("T")
 
 MAX_BYTES: Final = 64 * 1024
 """Bytes of an encoded value."""
@@ -21,7 +19,7 @@ _MAX_REPORTED: Final = 1_000
 _log = logging.getLogger("swimring.recipes")
 
 
-class ForeignValues(Generic[T]):
+class ForeignValues[T]:
     """Encodes values of one type, and decodes those of others.
 
     Only callers do so. The nodes between them pass the bytes on, so that they need not know each field.

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from swimring import Stored
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def annotated(*, returns: Any = None, **parameters: Any) -> Callable[[F], F]:
+def annotated[F: Callable[..., Any]](*, returns: Any = None, **parameters: Any) -> Callable[[F], F]:
     """Set annotations of a handler that are known only when the service is made.
 
     The parameters are values that are stored. So they travel whole, also to nodes with an older version of their type.

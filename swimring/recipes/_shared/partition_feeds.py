@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import trio
 
@@ -130,10 +130,7 @@ def _block_ended() -> LocalProtocolError:
     return LocalProtocolError("this iterator has ended with its block: iterate inside the block")
 
 
-L = TypeVar("L", bound=FeedLog)
-
-
-class Feed(Generic[L]):
+class Feed[L: FeedLog]:
     """The stream of items from one partition."""
 
     def __init__(self, partition: int) -> None:
@@ -181,7 +178,7 @@ class Feed(Generic[L]):
         self.session.cancel()
 
 
-class FeedHub(Generic[L]):
+class FeedHub[L: FeedLog]:
     """Brings the items of a service to the readers of one node."""
 
     def __init__(

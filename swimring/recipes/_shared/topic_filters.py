@@ -8,7 +8,7 @@ an owner like any other.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 from uuid import UUID
 
 from swimring import to_key
@@ -16,7 +16,6 @@ from swimring import to_key
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, KeysView
 
-V = TypeVar("V", bound="Hashable")
 Name: TypeAlias = str | int | UUID
 
 PARTITIONS: Final = 256
@@ -88,7 +87,7 @@ def partitions_of(filters: Iterable[str], *, levels: int) -> frozenset[int]:
     return frozenset(found)
 
 
-class _Level(Generic[V]):
+class _Level[V: Hashable]:
     """The values of all filters that begin with the same levels."""
 
     __slots__ = ("following", "values")
@@ -98,7 +97,7 @@ class _Level(Generic[V]):
         self.values: dict[V, None] = {}
 
 
-class FilterTree(Generic[V]):
+class FilterTree[V: Hashable]:
     """Values by filter. Finding those for a topic costs the same with ten filters and with ten thousand."""
 
     def __init__(self) -> None:
@@ -139,5 +138,5 @@ class FilterTree(Generic[V]):
         return found.keys()
 
 
-def _values_of(level: str, branch: _Level[V]) -> dict[V, None]:
+def _values_of[V: Hashable](level: str, branch: _Level[V]) -> dict[V, None]:
     return branch.following[level].values if level in branch.following else {}

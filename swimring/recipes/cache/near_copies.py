@@ -19,7 +19,7 @@ import copy
 from collections import OrderedDict
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from swimring import Missed, NodeClosed
 from swimring.service.recipe_interface import start_clean
@@ -27,7 +27,6 @@ from swimring.service.recipe_interface import start_clean
 if TYPE_CHECKING:
     from swimring import NodeView
 
-T = TypeVar("T")
 
 MOST: Final = 10_000
 """Copies that a node keeps. Beyond them the one that was fetched first goes."""
@@ -46,7 +45,7 @@ class Fetch(NamedTuple):
     invalidations: int
 
 
-class NearCopies(Generic[T]):
+class NearCopies[T]:
     """The copies on one node."""
 
     def __init__(self, node: NodeView, nursery: Any, *, name: str, keep: float) -> None:

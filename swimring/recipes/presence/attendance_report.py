@@ -127,7 +127,7 @@ class Report:
                 try:
                     async with self._open_channel() as channel:
                         await self._send_all(channel)
-                except (NodeClosed, HandlerFailed):
+                except NodeClosed, HandlerFailed:
                     raise
                 except SwimringError as error:  # the other node is lost or leaves
                     # Give up if no node was ever reached, unless the report is patient. A lost connection shows that

@@ -70,7 +70,7 @@ def _belongs_to(state: RunState, given: dict[str, Any], functions: Mapping[str, 
             function = functions[state.workflow]
             return all(_is_same(name, state.arguments[name], given[name], [function]) for name in parameters)
         return _is_starter(state, given, functions.values())
-    except (KeyError, SwimringError):  # this program lacks the workflow, or cannot read the argument
+    except KeyError, SwimringError:  # this program lacks the workflow, or cannot read the argument
         return False
 
 

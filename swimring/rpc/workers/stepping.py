@@ -63,7 +63,7 @@ class StartedCoroutine:
         """Close the coroutine."""
         self._running.close()
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         return self
 
     def __iter__(self) -> StartedCoroutine:

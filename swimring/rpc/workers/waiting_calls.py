@@ -8,17 +8,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import islice
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
     from trio.lowlevel import Task
 
-C = TypeVar("C")
 HandlerName: TypeAlias = tuple[str, str]
 """A service and a command."""
 
 
-class WaitingCalls(Generic[C]):
+class WaitingCalls[C]:
     """A queue for each handler. Together they hold at most as many calls as peers may have open."""
 
     def __init__(self) -> None:

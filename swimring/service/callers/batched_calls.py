@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from swimring.calls import NO_VALUE, send_batches
 from swimring.errors import HandlerFailed
@@ -24,11 +24,8 @@ if TYPE_CHECKING:
     from swimring.identity import KeyLike
     from swimring.service.handlers.endpoint import Endpoint
 
-K = TypeVar("K", bound="KeyLike")
-R = TypeVar("R")
 
-
-class BatchedCalls(Generic[K, R]):
+class BatchedCalls[K: KeyLike, R]:
     """The calls of one `ManyCalls.call_many`, or of a method of a recipe."""
 
     _nursery: Nursery

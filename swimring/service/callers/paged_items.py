@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from functools import cached_property
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from swimring.calls.tasks.fair_queue import FairLock
 
@@ -15,10 +15,8 @@ if TYPE_CHECKING:
 
     from swimring.calls import EventLoop
 
-T = TypeVar("T")
 
-
-class PagedItems(AsyncGenerator[T, None]):
+class PagedItems[T](AsyncGenerator[T]):
     """Has the methods of an async generator, but goes on after a step that was cancelled or has failed.
 
     A real generator would end in silence after such a step, and its reader would take half of a listing for the whole.

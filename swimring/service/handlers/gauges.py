@@ -10,7 +10,7 @@ import inspect
 import logging
 import math
 from collections.abc import Callable
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from swimring.errors import ConfigError, is_exit
 
@@ -19,7 +19,6 @@ from .health_checks import takes_one_argument
 
 GaugeFunction: TypeAlias = Callable[[NodeView], float]
 """A function that takes the node, and returns the number at once."""
-G = TypeVar("G", bound=GaugeFunction)
 
 COPIES_GAUGE: Final = "copies"
 """The gauge that each service with state has: the number of its states on the node."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.signatures import signature_of
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 CheckFunction: TypeAlias = Callable[[NodeView], Coroutine[Any, Any, object]]
 """An async function that takes the node. It fails by raising, or by returning False."""
-C = TypeVar("C", bound=CheckFunction)
 
 
 @value_class

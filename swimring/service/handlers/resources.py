@@ -8,20 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
+from typing import Any, Final, cast
 
 from swimring.errors import ConfigError
 from swimring.service.resource_openers import ResourceReplacement, check_opener
 
 from .endpoint import NodeView, Request
 
-T = TypeVar("T")
-
-Opener: TypeAlias = Callable[[NodeView], AbstractAsyncContextManager[T]]
+type Opener[T] = Callable[[NodeView], AbstractAsyncContextManager[T]]
 """Returns an async context manager, which opens the resource of a node and closes it."""
 
 
-class Resource(Generic[T]):
+class Resource[T]:
     """A resource that handlers use by `of`. `Service.resource` makes it."""
 
     def __init__(self, opener: Opener[T], *, service: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from swimring._internal.value_class import value_class
 from swimring._internal.wrapped_functions import refuse_plain_wrapper
@@ -18,7 +18,6 @@ from .endpoint import NodeView
 from .health_checks import takes_one_argument
 
 TaskFunction: TypeAlias = Callable[[NodeView], Coroutine[Any, Any, object]]
-F = TypeVar("F", bound=TaskFunction)
 
 
 @value_class

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import inspect
 from functools import wraps
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def written_as(usage: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def written_as[**P, R](usage: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Raise a `ConfigError` with ``usage`` where Python would raise a TypeError, because the arguments do not fit.
 
     It is for methods that declare something. An async one would look like an ordinary function to `inspect` and mocks.

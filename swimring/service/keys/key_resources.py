@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from swimring.errors import ConfigError
 from swimring.service.resource_openers import ResourceReplacement, check_opener
@@ -11,10 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from contextlib import AbstractAsyncContextManager
 
-T = TypeVar("T")
 
-
-class KeyResource(Generic[T]):
+class KeyResource[T]:
     """A live object of each open key, which handlers get by `of`. `OwnedKeys.resource` makes it."""
 
     def __init__(

@@ -258,7 +258,7 @@ def decode_table(record: bytes, now: float) -> DecodedTable | None:
         receipts = _decode_receipts(found.pop(_RECEIPTS_CALLER, None))
         last_part = found.pop(_DIGESTS_CALLER, None)
         sent_calls, places = _decode_extensions(last_part)
-    except (struct.error, RemoteProtocolError, TypeError, ValueError, OverflowError):
+    except struct.error, RemoteProtocolError, TypeError, ValueError, OverflowError:
         return None
     groups = Groups()
     for group in found.values():

@@ -19,7 +19,7 @@ import itertools
 import math
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import pymongo
 
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from .database import Database
     from .documents import Document, Edit
 
-T = TypeVar("T")
 _Filled: TypeAlias = tuple[list[tuple[Item, int]], bool]
 """Items, each with the size of its value if that was withheld, and whether they fill a portion."""
 _Consume: TypeAlias = "Callable[[Iterable[Document]], _Filled]"
@@ -337,7 +336,7 @@ def _size_of(item: Item, withheld: int) -> int:
     return len(item.place) + len(item.key) + (withheld or len(item.value or b""))
 
 
-def _fill(items: Iterable[T], most: int, size: Callable[[T], int]) -> tuple[list[T], bool]:
+def _fill[T](items: Iterable[T], most: int, size: Callable[[T], int]) -> tuple[list[T], bool]:
     """Return the items up to the one with which their sizes reach ``most``, and whether there is such an item."""
     taken = []
     total = 0

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 from psycopg import pq
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from psycopg.abc import PQGen
     from psycopg.pq.abc import PGconn
 
-T = TypeVar("T")
 
 READ_AGAIN_AFTER: Final = 0.05
 _READS_WHOLE_RECORDS_FROM: Final = 18_00_06
@@ -38,14 +37,14 @@ def may_leave_input_unread(link: PGconn) -> bool:
 class BlockingConnection(psycopg.Connection[Any]):
     """A connection of psycopg that leaves no input unread, for large results."""
 
-    def wait(self, gen: PQGen[T], *args: Any, **options: Any) -> T:
+    def wait[T](self, gen: PQGen[T], *args: Any, **options: Any) -> T:
         """Run one operation. psycopg resumes it when the socket is ready, and also after each 0.1 s without that."""
         if may_leave_input_unread(self.pgconn):
             gen = _read_at_each_step(gen)
         return super().wait(gen, *args, **options)
 
 
-def _read_at_each_step(operation: PQGen[T]) -> PQGen[T]:
+def _read_at_each_step[T](operation: PQGen[T]) -> PQGen[T]:
     try:
         awaited = next(operation)
         while True:

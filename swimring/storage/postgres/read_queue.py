@@ -29,7 +29,7 @@ import itertools
 import math
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
     from .values import BoundStatement
 
-T = TypeVar("T")
 
 TakeReads: TypeAlias = "Callable[[int], Sequence[BoundStatement]]"
 """Returns at most so many reads for a pipeline; none if all callers have left."""
@@ -63,7 +62,7 @@ _CHECK_WAITS: Final = 1.0
 
 
 @dataclass(eq=False, slots=True)
-class _Read(Generic[T]):
+class _Read[T]:
     query: BoundStatement
     timed: TimedRead | None
     """The deadline of its caller, and the callbacks for its time-out; None if the caller has announced none."""
@@ -73,14 +72,14 @@ class _Read(Generic[T]):
 
 
 @dataclass(eq=False, slots=True)
-class _Line(Generic[T]):
+class _Line[T]:
     reads: dict[_Read[T], None] = field(default_factory=dict)
     """The oldest first, with those in flight."""
     took: float = 0.0
     """The seconds of its last pipeline."""
 
 
-class ReadQueue(Generic[T]):
+class ReadQueue[T]:
     """The reads that wait for one connection. Each belongs to a waiting task, so its callers bound the queue."""
 
     def __init__(self, send: Callable[[TakeReads], Awaitable[Sequence[T]]], *, silent_after: float) -> None:

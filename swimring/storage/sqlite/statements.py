@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from swimring.identity import Fence
 from swimring.state import HEAD, RecordEdit, end_of
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from swimring.storage.record_interface import Reindex
     from swimring.storage.sql import Values
 
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 NOW: Final = "((julianday('now') - 2440587.5) * 86400.0)"
 """The seconds since 1970, which began on the Julian day 2440587.5."""
@@ -115,11 +113,11 @@ class SqliteStatements(SqlRecords):
     _writer: sqlite3.Connection
 
     @abstractmethod
-    async def _read(self, work: Callable[[], T]) -> T:
+    async def _read[T](self, work: Callable[[], T]) -> T:
         """Run ``work``, which uses the reading connection."""
 
     @abstractmethod
-    async def _commit(self, work: Callable[[], T]) -> T:
+    async def _commit[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` in a transaction of the writing connection."""
 
     async def _query(self, statement: str, values: Values, *, replicated: bool = False) -> Sequence[Sequence[Any]]:  # noqa: ARG002
@@ -160,7 +158,7 @@ class SqliteStatements(SqlRecords):
         """See `Storage.purge`."""
         return sum(await self._each(lambda key: self.purge_row(key, ended), keys))
 
-    async def _each(self, apply: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+    async def _each[Item, T](self, apply: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         sent = list(items)  # the transaction may run after its caller has given up, and has changed the batch
         return await self._commit(lambda: [apply(item) for item in sent])
 

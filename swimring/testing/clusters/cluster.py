@@ -8,7 +8,7 @@ A *sweep* runs a test under many seeds. A *tunnel* carries calls through a third
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from .fault_plans import FaultKind, FaultStep
     from .load import Action, Check, Load
     from .sim_cluster import Invariant
-
-T = TypeVar("T")
 
 
 class Cluster(Protocol):
@@ -89,7 +87,7 @@ class Cluster(Protocol):
         """Wait until all `awake` nodes agree on members and rings, and with ``sent_calls`` until those have arrived."""
         ...
 
-    def load(
+    def load[T](
         self,
         action: Action[T],
         *,

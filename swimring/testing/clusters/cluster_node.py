@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Generic, Protocol, SupportsInt, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, SupportsInt, TypeAlias
 
 from swimring.errors import ConfigError
 from swimring.node import Node
@@ -123,10 +123,9 @@ class ClusterNode(Asker, Protocol):
 
 Nodes: TypeAlias = ClusterNode | Iterable[ClusterNode]
 """One node, or several."""
-N = TypeVar("N", bound=ClusterNode)
 
 
-class BaseCluster(Generic[N]):
+class BaseCluster[N: ClusterNode]:
     """The nodes of a simulated cluster, or of a cluster of processes."""
 
     _nodes: dict[str, N]

@@ -84,5 +84,5 @@ class ImportPath:
 def _has(module: str, attribute: str, thing: object) -> bool:
     try:
         return module != "__main__" and attrgetter(attribute)(sys.modules[module]) is thing
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return False

@@ -18,7 +18,7 @@ import mmap
 import struct
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -32,8 +32,6 @@ from swimring.testing.runtime.host_answers import skewed_wall_clock
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 LOOPBACK: Final = "127.0.0.1"
 PORT: Final = struct.Struct("!H")
@@ -131,7 +129,7 @@ class _RelayedStore(DirectoryStore):
         self._network = network
         self._order = trio.StrictFIFOLock()
 
-    async def _run(self, name: str, operation: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def _run[*Ts, T](self, name: str, operation: Callable[[*Ts], T], *args: *Ts) -> T:
         async with self._order:  # answers of the relay may overtake each other
             answer = await self._network.ask("disk")
             if answer == FULL and operation.__name__ in {"_write", "_append"}:
@@ -150,13 +148,13 @@ class _RelayedSqlite(SqliteStorage):
         super().__init__(path, cluster=cluster)
         self._network = network
 
-    async def _read(self, work: Callable[[], T]) -> T:
+    async def _read[T](self, work: Callable[[], T]) -> T:
         return await self._carried(super()._read, work)
 
-    async def _commit(self, work: Callable[[], T]) -> T:
+    async def _commit[T](self, work: Callable[[], T]) -> T:
         return await self._carried(super()._commit, work)
 
-    async def _carried(self, run: Callable[[Callable[[], T]], Awaitable[T]], work: Callable[[], T]) -> T:
+    async def _carried[T](self, run: Callable[[Callable[[], T]], Awaitable[T]], work: Callable[[], T]) -> T:
         answer = await self._network.ask("storage")
         if answer == NO:
             raise StorageError(self.name, "the connection was refused (a fault of the test)", maybe_executed=False)

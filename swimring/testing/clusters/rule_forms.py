@@ -8,19 +8,18 @@ nothing. `as_invariant` recognises those that are marked with `makes_invariant`,
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-F = TypeVar("F", bound="Callable[..., Any]")
 
 _FACTORIES: Final[list[Callable[..., Any]]] = []
 
 
-def makes_invariant(factory: F) -> F:
+def makes_invariant[F: Callable[..., Any]](factory: F) -> F:
     """Mark a function that takes settings, and returns an invariant."""
     _FACTORIES.append(factory)
     return factory

@@ -20,7 +20,7 @@ that they are ready together, run them in order number 1. Both count from 0, and
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.runtime.task_order import decisions_of
@@ -28,7 +28,6 @@ from swimring.testing.runtime.task_order import decisions_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-T = TypeVar("T")
 
 _SHORTEST: Final = 0.1
 """Seconds below which a step is not halved."""
@@ -116,7 +115,7 @@ class Reduction:
         return without_faults if self.attempt(idle) is None else None
 
 
-def _without_parts(items: tuple[T, ...], most_parts: int) -> Iterator[tuple[T, ...]]:
+def _without_parts[T](items: tuple[T, ...], most_parts: int) -> Iterator[tuple[T, ...]]:
     """Yield ``items`` without all of them, without each half, each quarter and so on; later parts go first."""
     size = len(items)
     while size and size * most_parts >= len(items):
@@ -125,7 +124,7 @@ def _without_parts(items: tuple[T, ...], most_parts: int) -> Iterator[tuple[T, .
         size = (size + 1) // 2 if size > 1 else 0
 
 
-def _with(items: tuple[T, ...], index: int, item: T) -> tuple[T, ...]:
+def _with[T](items: tuple[T, ...], index: int, item: T) -> tuple[T, ...]:
     return (*items[:index], item, *items[index + 1 :])
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import operator
 import threading
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -18,8 +18,6 @@ from .virtual_clock import VirtualClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-T = TypeVar("T")
 
 
 def is_in_other_loop() -> bool:
@@ -37,7 +35,7 @@ def by_thread(name: str, *, here: Callable[..., Any], elsewhere: Callable[..., A
     return functions
 
 
-def function_by_thread(*, here: Callable[[], T], elsewhere: Callable[[], T]) -> Callable[[], T]:
+def function_by_thread[T](*, here: Callable[[], T], elsewhere: Callable[[], T]) -> Callable[[], T]:
     """Return a function without arguments that chooses as `by_thread` does, with the name of ``here``."""
     choose = functools.partial(operator.methodcaller("call"), by_thread("call", here=here, elsewhere=elsewhere))
     return functools.update_wrapper(choose, here)

@@ -6,7 +6,7 @@ outlive its process. And the threads of killed processes would use up the limite
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -18,13 +18,12 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from contextvars import Context
 
-T = TypeVar("T")
 
 _nurseries: Final = trio.lowlevel.RunVar[dict[str | None, trio.Nursery]]("swimring_system_nurseries")
 _limiters: Final = trio.lowlevel.RunVar[dict[str | None, trio.CapacityLimiter]]("swimring_thread_limiters")
 
 
-async def run_process(host: str, main: Callable[[], Awaitable[T]]) -> T:
+async def run_process[T](host: str, main: Callable[[], Awaitable[T]]) -> T:
     """Run ``main`` as the main task of a process on ``host``. Its system tasks are cancelled when it ends."""
     note_process(host)
     assign_to(host)

@@ -19,7 +19,7 @@ import math
 import re
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
@@ -32,7 +32,6 @@ from .trio_internals import scheduler
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-T = TypeVar("T")
 
 Decisions: TypeAlias = dict[tuple[str, ...], dict[int, int]]
 """For the names of tasks that are ready together, the decisions that are not 0, by the number of their iteration."""
@@ -149,7 +148,7 @@ def _name(task: str, host: str | None) -> str:
     return name if host is None else f"{name} on {host}"
 
 
-def _arranged(items: Sequence[T], decision: int) -> list[T]:
+def _arranged[T](items: Sequence[T], decision: int) -> list[T]:
     """Return the permutation of ``items`` with this number (Lehmer code)."""
     positions = []
     for choices in range(1, len(items) + 1):
@@ -159,7 +158,7 @@ def _arranged(items: Sequence[T], decision: int) -> list[T]:
     return [left.pop(position) for position in reversed(positions)]
 
 
-def _decision(items: Sequence[T], arranged: Sequence[T]) -> int:
+def _decision[T](items: Sequence[T], arranged: Sequence[T]) -> int:
     """Return the number for which `_arranged` turns ``items`` into ``arranged``."""
     left = list(items)
     decision = 0

@@ -11,7 +11,7 @@ import contextlib
 import functools
 import math
 import selectors
-from typing import TYPE_CHECKING, Any, TypeVarTuple
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -23,8 +23,6 @@ from .virtual_clock import SHORTEST_SLEEP
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-Ts = TypeVarTuple("Ts")
 
 
 def start_virtual_loop(serve: Callable[[asyncio.AbstractEventLoop], None]) -> asyncio.AbstractEventLoop:
@@ -49,7 +47,7 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._clock.current_time()
 
-    def call_later(
+    def call_later[*Ts](
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> asyncio.TimerHandle:
         if delay > 0:

@@ -43,8 +43,6 @@ async def test_commands_that_use_the_standard_streams_get_the_terminal_and_its_e
     assert printed == "continued\n"
 
 
-@pytest.mark.newer_python
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="pdb has no such argument")
 async def test_a_breakpoint_takes_the_commands_of_pdb():
     shown, _ = await debug("breakpoint(commands=['p 6 * 7'])\npass", [])
     assert "42" in shown

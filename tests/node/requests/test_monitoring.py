@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - handlers are read
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import pytest

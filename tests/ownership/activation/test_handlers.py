@@ -143,7 +143,7 @@ async def test_a_key_whose_write_was_refused_rests_only_if_that_was_undone(autoj
     async with open_key(monkeypatch) as key:
         key.is_full = True
         assert type(await key.outcome(add, access=access)) is Overloaded
-        await trio.lowlevel.checkpoint()  # in Python 3.12, the `Cancelled` that began this step keeps the call's frames
+        await trio.lowlevel.checkpoint()  # the `Cancelled` that began this step can keep the call's frames
         [activation] = key.owner.ownership._activations.snapshot()
         assert try_to_rest(activation) == activation.lease.is_closed == rests
 

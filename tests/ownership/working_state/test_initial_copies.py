@@ -1,6 +1,5 @@
 """No two keys share the object that ``initial`` returns, and an object that was built for one key keeps working."""
 
-import builtins
 from dataclasses import dataclass, field
 from zoneinfo import ZoneInfo
 
@@ -110,13 +109,11 @@ def test_a_constant_is_copied_although_its_mutable_class_has_a_hash():
     assert constant.left == 3
 
 
-@pytest.mark.newer_python
-@pytest.mark.skipif(not hasattr(builtins, "frozendict"), reason="needs Python 3.15")
 def test_the_items_of_a_constant_frozendict_are_copied():
-    constant = builtins.frozendict(folders=["inbox"])
+    constant = frozendict(folders=["inbox"])
     made = unshare(constant, ("mail", b"ada"))
     made["folders"].append("doctor")
-    assert (type(made), constant["folders"]) == (builtins.frozendict, ["inbox"])
+    assert (type(made), constant["folders"]) == (frozendict, ["inbox"])
 
 
 def test_a_mutable_object_of_a_registered_class_serves_only_one_key():

@@ -121,7 +121,7 @@ async def test_middleware_keeps_tenants_apart_and_audits_each_answered_call(clus
 
 async def test_no_two_threads_of_the_middleware_use_the_connection_at_once(cluster):
     class Connection:
-        """As that of sqlite3 in Python 3.13, whose threads share a prepared statement."""
+        """As that of sqlite3, whose threads share a prepared statement."""
 
         def execute(self, _query, values):
             self.bound = values

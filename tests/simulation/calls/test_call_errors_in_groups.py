@@ -36,7 +36,7 @@ def test_a_group_ends_a_follow_unless_the_handler_raises_its_member():
             async with trio.open_nursery():
                 yield 1
                 raise ConnectionLost("the node behind this one has gone")
-        except ExceptionGroup as group:  # before Python 3.11.4, `except*` puts what it raises into a new group
+        except ExceptionGroup as group:
             if unwraps:
                 raise group.exceptions[0] from None
             raise

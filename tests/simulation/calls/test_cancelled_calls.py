@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -133,7 +133,7 @@ async def cancel_many(kinds: Kinds, cluster: SimCluster, rng: random.Random, *, 
             left -= 1
             try:
                 await kinds.give_up(rng.choice(cluster.running).node)
-            except (CallError, NodeClosed):
+            except CallError, NodeClosed:
                 await trio.sleep(0.01)
 
     async with trio.open_nursery() as nursery:

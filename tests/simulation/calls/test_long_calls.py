@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import pytest

@@ -126,7 +126,7 @@ class Scenario:
                 try:
                     with trio.move_on_after(5):
                         await one.node.call(self.ping, None)
-                except (NodeClosed, ConnectionLost):
+                except NodeClosed, ConnectionLost:
                     pass  # it has left, or crashed
                 except CallError as error:
                     self.wrong.append(f"{trio.current_time():.2f}: {one.name} got {error!r}")

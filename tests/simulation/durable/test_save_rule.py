@@ -157,7 +157,7 @@ class Program:
         else:
             try:
                 await self._talk(node, case)
-            except* (CallError, ValueError):
+            except* CallError, ValueError:
                 assert case.end != "returns"
 
     async def _talk(self, node, case):

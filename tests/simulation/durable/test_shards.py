@@ -46,7 +46,7 @@ async def stop_one_shard(cluster):
                 said[key] += 1
             else:
                 await node.call(chats.read, key)
-        except (CallError, trio.TooSlowError):
+        except CallError, trio.TooSlowError:
             failed.add(key)
 
     async def search():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import AsyncIterator  # noqa: TC003 - handlers are compiled from their annotations
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 

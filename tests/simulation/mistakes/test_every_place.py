@@ -92,7 +92,7 @@ async def answer_of(call, *arguments, within=5):
     try:
         with trio.fail_after(within):
             return await call(*arguments)
-    except (CallError, trio.TooSlowError):
+    except CallError, trio.TooSlowError:
         return "none"
 
 

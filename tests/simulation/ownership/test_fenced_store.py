@@ -86,7 +86,7 @@ class Bank:
         with trio.move_on_after(30):
             try:
                 await asker.node.call(self.add, key)
-            except (CallError, Replaced, NodeClosed):
+            except CallError, Replaced, NodeClosed:
                 return
 
 

@@ -298,7 +298,7 @@ class RandomPauses:
         arguments = (key,) if kind is self._book.read else (key, self._operation)
         try:
             result = await node.call(kind, *arguments)
-        except (CallError, NodeClosed):
+        except CallError, NodeClosed:
             return
         fence = result[0] if kind is self._book.read else result
         self.answers[key].append(Answer(began, trio.current_time(), fence))

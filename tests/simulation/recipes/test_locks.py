@@ -40,7 +40,7 @@ class Workers:
                         await trio.sleep(self.rng.choice([0.5, 40]))
                     finally:
                         self.inside.discard(one.name)
-            except (LockLost, CallError, NodeClosed):
+            except LockLost, CallError, NodeClosed:
                 await trio.sleep(0.1)
 
     async def disturb(self, cluster: SimCluster, owners: list[SimNode], workers: list[SimNode]) -> None:

@@ -256,7 +256,7 @@ async def full_memory_refuses_or_evicts(deploys):
         for index in range(40):
             await deploys.call("put", f"key large {index}", 1, "x" * 10_000)
             written.append(f"key large {index}")
-    except (StateMemoryFull, Overloaded):
+    except StateMemoryFull, Overloaded:
         assert deploys.options["memory"]
         assert not deploys.options.get("evict")
     else:

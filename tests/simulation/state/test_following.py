@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -91,7 +91,7 @@ class Marks:
         try:
             with trio.move_on_after(20):
                 await asker.node.call(change, key)
-        except (CallError, NodeClosed):
+        except CallError, NodeClosed:
             pass
 
     def find_steps_back(self) -> list[str]:

@@ -30,12 +30,10 @@ JOURNEYS = 1.0
 
 
 def count_entries() -> int:
-    """Count the entries of all dicts, sets and lists. Before Python 3.14, `gc` lists no dict of plain values."""
+    """Count the entries of all dicts, sets and lists."""
     gc.unfreeze()
     gc.collect()
-    tracked = gc.get_objects()
-    plain = {id(one): len(one) for one in gc.get_referents(*tracked) if type(one) is dict and not gc.is_tracked(one)}
-    return sum(plain.values()) + sum(len(one) for one in tracked if isinstance(one, dict | set | list))
+    return sum(len(one) for one in gc.get_objects() if isinstance(one, dict | set | list))
 
 
 @pytest.fixture

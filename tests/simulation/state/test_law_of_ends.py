@@ -190,7 +190,7 @@ class Program:
         with trio.move_on_after(CANCELLED_AFTER):
             try:
                 await node.call({"once": self.once, "pure": self.pure}.get(kind, self.plain), key)
-            except (Declined, CallError):  # the second in place of the first, if a transaction has made a checkpoint
+            except Declined, CallError:  # the second in place of the first, if a transaction has made a checkpoint
                 return "raises"
             return "returns"
         return "is cancelled"

@@ -68,7 +68,7 @@ class Links:
         for number in range(count):
             try:
                 await rng.choice(cluster.awake).node.call(self.save, f"k{number}", rng.uniform(0, within))
-            except (CallError, NodeClosed):
+            except CallError, NodeClosed:
                 continue
             self.set.add(f"k{number}")
 

@@ -118,7 +118,6 @@ def test_the_stored_step_is_found_through_classes_modules_helpers_and_containers
     assert not is_other_step(stored, refund, workflow=workflow)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports")
 @pytest.mark.parametrize(
     ("statement", "name"),
     [("from {0}.bank import refund", "refund"), ("import {0}.bank", "{0}.bank.refund")],

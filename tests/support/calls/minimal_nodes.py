@@ -256,7 +256,7 @@ class TinyNode:
                         self._handle(event, connection, tasks)
                     if not self._frozen:
                         await connection.flush()
-        except* (OSError, RemoteProtocolError, anyio.EndOfStream, anyio.BrokenResourceError):
+        except* OSError, RemoteProtocolError, anyio.EndOfStream, anyio.BrokenResourceError:
             pass
         finally:
             self._connections.discard(connection)

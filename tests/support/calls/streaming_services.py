@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
 from typing import Any, Never
 
@@ -222,7 +222,7 @@ class Library:
         self.fetch, self.follow, self.sink, self.late, self.bad = fetch, follow, sink, late, bad
         self.failing, self.talk = failing, talk
 
-    async def ticks(self, count: int) -> AsyncGenerator[Update, None]:
+    async def ticks(self, count: int) -> AsyncGenerator[Update]:
         try:
             for number in range(count):
                 await trio.sleep(0.1)

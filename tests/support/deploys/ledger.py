@@ -98,7 +98,7 @@ class Ledger:
         entry = next(self._numbers)
         try:
             found = await node.within(ANSWERS_WITHIN).call(self._pages.append, key, entry)
-        except (CallError, NodeClosed):
+        except CallError, NodeClosed:
             return  # a full node may refuse it, or the caller has left. The entry may be there or not
         self._acknowledged[key].add(entry)
         self._check(key, found)

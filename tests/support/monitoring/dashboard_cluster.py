@@ -74,7 +74,7 @@ async def _shop(node: Node, pause: float) -> None:
         try:
             with trio.move_on_after(0.5):
                 await node.request({"ns": "shop", "cmd": cmd, "key": key})
-        except (CallError, ValueError):
+        except CallError, ValueError:
             pass
 
     async with trio.open_nursery() as nursery:
@@ -91,5 +91,5 @@ async def _watch(node: Node) -> None:
         try:
             with trio.fail_after(HANGS):
                 await node.request({"ns": "shop", "cmd": "watch", "key": "lobby"})
-        except (CallError, trio.TooSlowError):
+        except CallError, trio.TooSlowError:
             await trio.sleep(0.2)

@@ -43,7 +43,7 @@ async def scenario(seed: int) -> str:
             try:
                 await news.publish(node.node, f"room/{number % 7}", number)
                 await values.put(node.node, f"k{number % 30}", number)
-            except (CallError, NodeClosed):
+            except CallError, NodeClosed:
                 continue
 
     async def read(node: SimNode) -> None:

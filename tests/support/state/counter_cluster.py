@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from swimring import Reminder  # noqa: TC001 - annotations of handlers are evaluated
+from swimring import Reminder
 from swimring.errors import CallError, NodeClosed
 from swimring.service import Request, Service
 from swimring.testing import current_seed, dice

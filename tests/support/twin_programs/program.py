@@ -158,7 +158,7 @@ class _Side:
     async def _until_broken(self, function, *args):
         try:
             await function(*args)
-        except (trio.ClosedResourceError, trio.BrokenResourceError):
+        except trio.ClosedResourceError, trio.BrokenResourceError:
             if not self._may_break:
                 raise
         self._program.check_context()

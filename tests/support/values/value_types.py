@@ -1,6 +1,5 @@
 """Types as programs declare them, for the tests of the codec."""
 
-# ruff: noqa: TC003 - annotations are evaluated
 from __future__ import annotations
 
 import enum

@@ -1,7 +1,7 @@
 """Functions that feed bytes to each decoder of untrusted input. Only `RemoteProtocolError` may escape.
 
 Each target also bounds the memory that is kept for the bytes. Hypothesis drives them in every run of the tests, and
-coverage-guided fuzzing with `nox -s tool -- fuzz TARGET`.
+coverage-guided fuzzing with `nox -s fuzz -- TARGET`.
 """
 
 from __future__ import annotations

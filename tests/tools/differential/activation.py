@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator  # noqa: TC003 - the annotations of a handler are read
+from collections.abc import AsyncIterator
 from typing import Any
 
 import trio
