@@ -133,7 +133,8 @@ async def main(file: dict[str, Any]) -> None:
         work = partial(run_job, locks, job.pop("steps"), job.pop("lock", ""))
         jobs.run(name, job.pop("at", ""), **job)(work)  # what is left: every, missed, late
 
-    async with open_node(jobs, locks, **{"cluster": "jobs"} | settings) as node:
+    settings.setdefault("cluster", "jobs")
+    async with open_node(jobs, locks, **settings) as node:
         with trio.open_signal_receiver(signal.SIGINT) as signals:
             log.info("%s at %s, jobs: %s", node.name, node.me.address, ", ".join(tables))
             await wait_any(signals.__anext__, node.wait_stop_asked)

@@ -15,7 +15,7 @@ import tempfile
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, cast
+from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 import trio
 
@@ -100,7 +100,7 @@ class _Debugger(pdb.Pdb):
         super().set_quit()
 
 
-def set_trace(*, header: str | None = None, **options: object) -> None:
+def set_trace(*, header: str | None = None, **options: Any) -> None:
     """Enter the debugger in the calling frame. ``PYTHONBREAKPOINT`` names this function; its arguments are pdb's."""
     debugger = _Debugger()
     if header is not None:

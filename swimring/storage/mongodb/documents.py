@@ -146,7 +146,7 @@ def to_entries(space: str, entries: Mapping[str, bytes | None]) -> Document:
 
 def to_document(cluster: str, save: Save, now: float) -> Document:
     """Return the row that a save writes."""
-    row = names_of(cluster, save.key) | {
+    row: Document = names_of(cluster, save.key) | {
         "fence": save.fence.number,
         "owner": save.fence.owner,
         "sequence": save.sequence,
