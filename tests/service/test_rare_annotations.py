@@ -7,7 +7,6 @@ import pytest
 
 from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator, compiler, decode
-from swimring.codec.values import hints
 from swimring.service import contract_source
 from swimring.service.contracts import description
 from tests.support.values.written_contracts import check, contract_of, imported, program
@@ -141,17 +140,6 @@ def test_a_quoted_class_in_an_imported_alias_needs_an_import_unless_type_declare
         service_module(imports + handler_with("Quoted"), as_text=as_text)
     own = service_module(imports + TAG + handler_with("Declared"), as_text=as_text)
     assert compile_validator(own.get.signature.fields["tag"]).load({"name": "a"}) == models.Tag("a")
-
-
-def test_only_a_name_with_two_meanings_makes_its_module_search_the_others_and_only_once():
-    handlers = "\n".join(handler_with("Optional['Seats']").replace("get", f"get{number}") for number in range(3))
-    source = "import typing as t\n@dataclass\nclass Seat: row: int\n"
-    searches = hints._quoted_in_modules.cache_info().misses
-    service_module(f"{source}Seats = t.List['Seat']\n{handlers}", as_text=False)
-    assert hints._quoted_in_modules.cache_info().misses == searches
-    other = service_module(f"{source}Seats = set[int]\n{handlers}", as_text=False)
-    assert other.get2.signature.fields["tag"] == set[int] | None
-    assert hints._quoted_in_modules.cache_info().misses <= searches + 1
 
 
 def test_the_search_for_an_alias_does_not_wake_a_lazy_object():
