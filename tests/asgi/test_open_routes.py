@@ -67,15 +67,31 @@ async def test_a_route_that_given_does_not_guard_is_refused_and_each_remedy_work
         assert await ask.receive() == 401
 
 
-async def test_a_router_without_given_runs_its_own_event_handlers():
+@pytest.mark.parametrize("given", [{}, {"key": signed_in}])
+async def test_a_router_runs_its_own_event_handlers(given):
     events = []
-    web, routes = FastAPI(lifespan=lambda _program: nullcontext()), asgi.routes(talk)
+    web, routes = FastAPI(lifespan=lambda _program: nullcontext()), asgi.routes(talk, given=given)
     routes.add_event_handler("startup", lambda: events.append("startup"))
     routes.add_event_handler("shutdown", lambda: events.append("shutdown"))
     web.include_router(routes)
     async with running_program(web):
         assert events == ["startup"]
     assert events == ["startup", "shutdown"]
+
+
+@pytest.mark.parametrize("given", [{}, {"key": signed_in}])
+async def test_a_router_that_is_included_in_the_generated_one_keeps_its_lifespan(given):
+    inner = APIRouter(lifespan=lambda _program: nullcontext({"pool": "open"}))
+
+    @inner.get("/pool")
+    async def pool(request: WebRequest) -> str:
+        return request.state.pool
+
+    web, routes = FastAPI(), asgi.routes(talk, given=given)
+    routes.include_router(inner)
+    web.include_router(routes)
+    async with running_program(web) as program:
+        assert (await program.fetch("GET", "/pool")).json == "open"
 
 
 @pytest.mark.parametrize("way", ["mount", "middleware", "router"])
