@@ -670,6 +670,15 @@ async def test_items_are_events_and_the_end_stops_a_browser(network):
 
 
 @simulated
+async def test_a_head_request_gets_the_headers_of_a_stream_and_runs_no_handler(network):
+    async with served(network) as web:
+        response = await web.fetch("HEAD", "/api/shop/ticks")
+        assert response.status == 200
+        assert response.headers["content-type"].startswith("text/event-stream")
+        assert ran == []
+
+
+@simulated
 async def test_scalars_in_a_url_are_plain_text_and_text_stays_text_in_events(network):
     texts = Service("texts")
 
