@@ -29,7 +29,7 @@ jobs:
           create-args: --channel conda-forge python=3.15 nodejs=26
       - run: git config --system --add safe.directory '*'
       - run: bash .ci/run
-        shell: bash -el {0} # a login shell activates the environment
+        shell: micromamba-shell {0} # not a login shell, in which Debian would drop micromamba from the PATH
 
   newest-packages:
     if: github.event_name == 'schedule'
