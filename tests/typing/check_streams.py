@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     import ssl
 
     from swimring import Channel, Node, Request
+    from swimring.service import ChannelEndpoint
 
 
 async def pump(source: trio.abc.ReceiveChannel[Line], sink: trio.abc.SendChannel[Line]) -> None:
@@ -44,3 +45,7 @@ async def in_a_caller(node: Node) -> None:
         await pump(as_trio(followed), as_trio(call))
     async with node.open(follow, "k", 1) as plain:
         as_trio(plain)  # type: ignore[call-overload]
+
+
+def with_any_result(endpoint: ChannelEndpoint[[], str, str, int]) -> ChannelEndpoint[[], str, str, object]:
+    return endpoint
