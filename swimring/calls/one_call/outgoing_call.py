@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from .spans import ActiveSpan
 
 _NO_FIELDS: Final[Mapping[str, object]] = MappingProxyType({})
-_RUNNING: Final = CallState.RUNNING
 _NEVER: Final = math.inf
 NO_VALUE: Final = object()
 """The value of a call that has none yet."""
@@ -139,7 +138,7 @@ class OutgoingCall(FastCall):
         """The fields, encoded."""
         # The fields of the base class, without the cost of calling its constructor. They are the session's bookkeeping:
         # `number` is the request's position in the send queue, and `parts` and `size` collect an incomplete answer.
-        self.state = _RUNNING
+        self.state = CallState.RUNNING
         self.call_id = 0
         self.stream_count = 0
         self.number = 0

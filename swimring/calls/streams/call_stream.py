@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from swimring.errors import CallError
 from swimring.mux import ResetCode
@@ -42,12 +42,6 @@ class _Phase(enum.Enum):
     CLOSED = "after `aclose`"
 
 
-# A global of the module is quicker to look up than a member of an enum.
-_OPEN: Final = _Phase.OPEN
-_ENDED: Final = _Phase.ENDED
-_CLOSED: Final = _Phase.CLOSED
-
-
 class _Call(Protocol):
     async def recover(self, stream: SessionStream, error: CallError | None) -> bool:
         """Return whether the stream of an attempt, which has ended with ``error``, goes on in another one."""
@@ -60,7 +54,7 @@ class CallStream(LiveStream):
         """Begin with the stream of the first attempt. Without ``buffer`` it cannot move."""
         self.event_loop = stream.event_loop
         self._weak_call = call  # a cycle would keep the request and the answer until the garbage collector runs
-        self._phase: _Phase = _OPEN
+        self._phase: _Phase = _Phase.OPEN
         self._replay_size = 0
         """The number of buffered bytes during their replay, and else 0. So it also says whether a replay runs."""
         self._replayed = self.event_loop.wakeup()
@@ -123,7 +117,7 @@ class CallStream(LiveStream):
                     raise
         # During a replay the loop is skipped, so `send_end` has not refused a second end. This check does.
         self._check_not_ended()
-        self._phase = _ENDED
+        self._phase = _Phase.ENDED
         self._replayed.wake()
 
     async def receive(self, max_bytes: int | None = None, /) -> bytes:
@@ -158,7 +152,7 @@ class CallStream(LiveStream):
 
     def conclude(self) -> None:
         """Do what `aclose` does, without a checkpoint."""
-        self._phase = _CLOSED
+        self._phase = _Phase.CLOSED
         self._pass_on_end()
         self._replayed.wake()
 
@@ -174,7 +168,7 @@ class CallStream(LiveStream):
 
     def hold_end(self, end: HeldEnd) -> bool:
         """See `LiveStream.hold_end`."""
-        return self._phase is _OPEN and self._current.hold_end(end)
+        return self._phase is _Phase.OPEN and self._current.hold_end(end)
 
     def carry_items(self, unread: Sized) -> None:
         """See `LiveStream.carry_items`."""
@@ -269,11 +263,11 @@ class CallStream(LiveStream):
         """Repeat the caller's `aclose` or `send_eof` for the current attempt, but never ahead of a replay."""
         stream = self._current
         if self._replay_size or stream.broken:
-            if self._phase is _CLOSED:
+            if self._phase is _Phase.CLOSED:
                 stream.stop_receiving()
-        elif self._phase is _CLOSED:
+        elif self._phase is _Phase.CLOSED:
             stream.conclude()
-        elif self._phase is _ENDED:
+        elif self._phase is _Phase.ENDED:
             with suppress(self.event_loop.closed):  # the call was cancelled meanwhile
                 stream.send_end()
 
@@ -283,5 +277,5 @@ class CallStream(LiveStream):
             await self._replayed.wait()
 
     def _check_not_ended(self) -> None:
-        if self._phase is not _OPEN:
+        if self._phase is not _Phase.OPEN:
             raise self.event_loop.closed("nothing can be sent after the end of this direction")

@@ -77,14 +77,10 @@ class Wakeup:
         return Abort.SUCCEEDED
 
 
-# A global of the module is quicker to look up than a member of an enum.
-_SUCCEEDED: Final = Abort.SUCCEEDED
-
-
 async def _park(parked: Parked) -> None:
     def abort(_raise_cancel: Callable[[], Any]) -> Abort:
         parked.waiter = None
-        return _SUCCEEDED
+        return Abort.SUCCEEDED
 
     parked.waiter = current_task()
     await wait_task_rescheduled(abort)
