@@ -93,7 +93,7 @@ async def measure(web, url, body):
         status = (await web.post(url, body)).status
         await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
-    return status, max(map(float.__sub__, ticks[1:], ticks, strict=False)), ticks[-1] - ticks[0]
+    return status, max(map(float.__sub__, ticks[1:], ticks)), ticks[-1] - ticks[0]
 
 
 async def main(rounds, only, has_default_collector):

@@ -162,7 +162,7 @@ class ParcelReceiver:
             return answers.replace(bytes([ParcelReply.WANTS]), bytes([ParcelReply.BROUGHT]))
         # Each key gets its answer from `final` if it is there, and else keeps the earlier one.
         final = dict.fromkeys(unknown.keys, ParcelReply.SINGLY) | dict.fromkeys(new.keys, ParcelReply.BROUGHT)
-        return bytes(map(final.get, copies.keys, answers, strict=False))
+        return bytes(map(final.get, copies.keys, answers))
 
     def _pass_on_stored(self, stored: PackedCopies) -> None:
         """Let the keepers get the copies that belong elsewhere, and the replicas those that this node owns."""
@@ -190,10 +190,10 @@ def _compare(copies: PackedCopies, held: PackedCopies) -> bytes:
     """Return the answers as far as they follow from the entries that are ``held`` here."""
     if not held:
         return bytes([ParcelReply.WANTS]) * len(copies)
-    if held.keys == copies.keys and all(map(bytes.startswith, held.entries, copies.entries, strict=False)):
+    if held.keys == copies.keys and all(map(bytes.startswith, held.entries, copies.entries)):
         return bytes([ParcelReply.KEPT]) * len(copies)
     own_entries = map(dict(zip(held.keys, held.entries, strict=True)).get, copies.keys)
-    return bytes(map(_compare_entries, own_entries, copies.entries, strict=False))
+    return bytes(map(_compare_entries, own_entries, copies.entries))
 
 
 def _replace(answers: bytes, runs: Sequence[slice], *chosen: ParcelReply, by: ParcelReply) -> bytes:

@@ -153,7 +153,7 @@ class Copier:
         if SCALARS.issuperset(map(type, value)):
             return value
         items = tuple(map(self.copy, value))
-        if all(map(is_, items, value, strict=False)):  # a constant
+        if all(map(is_, items, value)):  # a constant
             return value
         made = items
         with suppress(TypeError):  # a subclass that is written in C may refuse

@@ -159,7 +159,7 @@ def _slots_of(kind: type) -> dict[str, MemberDescriptorType]:
 
 def _refill(container: Any, items: Collection[Any]) -> None:
     # A container is emptied only if it has to be: another handler may be waiting in the middle of a loop over it.
-    has_changed = len(container) != len(items) or not all(map(is_, container, items, strict=False))
+    has_changed = len(container) != len(items) or not all(map(is_, container, items))
     if has_changed:
         container.clear()
     if isinstance(items, dict):

@@ -55,7 +55,7 @@ class ModuleFilter:
         """Return the selected modules by name, in the order of `sys.modules`."""
         modules = sys.modules.copy()
         has_same_names = list(modules) == list(self._modules)
-        if not (has_same_names and all(map(operator.is_, modules.values(), self._modules.values(), strict=False))):
+        if not (has_same_names and all(map(operator.is_, modules.values(), self._modules.values()))):
             self._selected = {name: module for name, module in modules.items() if self._is_selected(module)}
             self._modules = modules
         return self._selected
