@@ -1,7 +1,7 @@
 """The settings of Python's garbage collector in ``swimring run``.
 
-By default the collector runs whenever 700 more objects exist. A hundred waiting calls are that many several times over,
-so it examines objects that are about to be freed anyway, which takes a tenth of a busy node's time.
+By default the collector runs whenever 2,000 more objects exist. A hundred waiting calls have more than that, so on a
+busy node it keeps examining objects that are about to be freed anyway.
 
 A high threshold alone would cost memory, because it counts objects and not bytes: 50,000 objects in cycles can hold
 gigabytes of buffers. So the default applies again for a moment in each second.
@@ -19,14 +19,14 @@ from swimring._internal.platforms import Feature, has
 
 THRESHOLD: Final = 50_000
 COLLECTION_INTERVAL: Final = 1.0
-_DEFAULTS: Final = frozenset({(700, 10, 10), (2000, 10, 10), (2000, 10, 0), (2000, 0, 0)})
-"""The thresholds with which the versions of CPython start."""
+_DEFAULT: Final = (2000, 10, 10)
+"""The thresholds with which CPython starts."""
 
 
 async def collect_less_often() -> None:
     """Collect garbage about once a second, until cancelled. Return if the program has settings of its own."""
     default = gc.get_threshold()
-    if not gc.isenabled() or default not in _DEFAULTS:
+    if not gc.isenabled() or default != _DEFAULT:
         return
     gc.freeze()  # modules and classes stay for good, and would be most of the work of each full collection
     raised = (THRESHOLD, *default[1:])
