@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from datetime import date
+from dataclasses import dataclass
+from datetime import date, datetime
 from typing import Annotated, NotRequired, ReadOnly, Required, TypedDict
+from zoneinfo import ZoneInfo
 
 import pytest
 
+from swimring import Serializer
 from swimring.codec import ShapeError, compile_validator
+from swimring.codec.classes.structs import classes_in
 
 
 class Profile(TypedDict):
@@ -47,3 +51,27 @@ def test_a_typed_dict_gives_its_base_the_arguments():
         assert loaded == {"items": [date(2030, 1, 1)], "since": date(2030, 1, 2)}
     rows = {"items": [[1]], "total": 1}
     assert compile_validator(Rows[int]).load(rows) == rows
+
+
+@dataclass
+class Author:
+    name: str
+
+
+type Signed[T] = tuple[T, Author, datetime]
+
+
+@dataclass
+class Post:
+    text: Signed[str]
+
+
+def test_a_datetime_in_a_generic_alias_keeps_its_zone():
+    paris = ZoneInfo("Europe/Paris")
+    posts = Serializer(Post)
+    post = Post(("hello", Author("ada"), datetime(2030, 1, 1, tzinfo=paris)))
+    assert posts.load(posts.dump(post)).text[2].tzinfo is paris
+
+
+def test_the_classes_in_a_generic_alias_are_found():  # the check of a deploy for renamed fields searches in this way
+    assert {found.kind for found in classes_in(Post)} == {Post, Author}
