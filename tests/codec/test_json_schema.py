@@ -137,3 +137,12 @@ def test_the_json_form_of_every_kind_of_wire_value() -> None:
         "01": None,
         "c": [1, True, None, 1.5],
     }
+
+
+type Nested = int | list[Nested] | dict[str, Nested]
+
+
+def test_an_alias_that_contains_itself_has_a_schema() -> None:
+    nested = validator(Nested)
+    assert nested.is_valid([1, {"a": [[2]]}])
+    assert not nested.is_valid([1, {"a": [["2"]]}])
