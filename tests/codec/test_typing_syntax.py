@@ -9,9 +9,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from swimring import Serializer
+from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator
 from swimring.codec.classes.structs import classes_in
+from swimring.codec.schemas.type_source import TypeSource
 
 
 class Profile(TypedDict):
@@ -75,3 +76,8 @@ def test_a_datetime_in_a_generic_alias_keeps_its_zone():
 
 def test_the_classes_in_a_generic_alias_are_found():  # the check of a deploy for renamed fields searches in this way
     assert {found.kind for found in classes_in(Post)} == {Post, Author}
+
+
+def test_a_contract_names_the_remedy_for_a_generic_alias():
+    with pytest.raises(ConfigError, match=r"Signed.*an alias with type parameters.*write out the type"):
+        TypeSource((), errors=()).of(Signed[str])
