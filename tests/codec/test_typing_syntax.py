@@ -8,6 +8,7 @@ from typing import Annotated, NotRequired, ReadOnly, Required, TypedDict
 from zoneinfo import ZoneInfo
 
 import pytest
+import typing_extensions
 
 from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator
@@ -81,3 +82,14 @@ def test_the_classes_in_a_generic_alias_are_found():  # the check of a deploy fo
 def test_a_contract_names_the_remedy_for_a_generic_alias():
     with pytest.raises(ConfigError, match=r"Signed.*an alias with type parameters.*write out the type"):
         TypeSource((), errors=()).of(Signed[str])
+
+
+class Scores(typing_extensions.TypedDict, extra_items=int):
+    total: int
+
+
+def test_the_refusal_of_extra_items_has_a_remedy():
+    with pytest.raises(ShapeError, match=r"extra_items is not supported.*a field of type dict"):
+        compile_validator(Scores).dump({"total": 1, "ada": 1})
+    with pytest.raises(ShapeError, match=r"one of Profile: age, nick$"):
+        compile_validator(Profile).dump({"ada": 1})
