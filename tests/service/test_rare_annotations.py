@@ -196,3 +196,11 @@ def test_a_quoted_class_of_a_step_is_that_of_its_own_module(as_text):
     for _ in range(2):
         module = service_module(LABEL + FLOW, as_text=as_text)
         assert module.found is module.Label
+
+
+@pytest.mark.parametrize("annotation", ["Chat", "'Chat'", "Talk[int, str]", "'Talk[int, str]'"])
+def test_a_channel_may_stand_behind_a_type_statement(annotation):
+    aliases = "type Chat = Channel[str, int]\ntype Talk[Sent, Received] = Channel[Received, Sent]"
+    handler = "@app.on('chat')\nasync def chat(channel: {}) -> None: ..."
+    written_out = program(handler.format("Channel[str, int]"))
+    assert contract_source(program(aliases, handler.format(annotation)).app) == contract_source(written_out.app)
