@@ -204,3 +204,9 @@ def test_a_channel_may_stand_behind_a_type_statement(annotation):
     handler = "@app.on('chat')\nasync def chat(channel: {}) -> None: ..."
     written_out = program(handler.format("Channel[str, int]"))
     assert contract_source(program(aliases, handler.format(annotation)).app) == contract_source(written_out.app)
+
+
+def test_a_generic_alias_as_a_state_needs_initial():
+    with pytest.raises(ConfigError, match=r"initial of own_keys.*a function that returns the state"):
+        program("type Bag[T] = list[T]", "app.own_keys(Bag[int], replicas=0)")
+    program("type Bag[T] = list[T]", "app.own_keys(Bag[int], replicas=0, initial=list)")
