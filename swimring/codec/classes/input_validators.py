@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
 from enum import EnumType
-from types import NoneType, UnionType
+from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
@@ -40,7 +40,7 @@ def _changes_text(part: object) -> bool:
 
 
 def _is_plain(hint: object) -> bool:
-    if get_origin(hint) in (Union, UnionType, list, set, dict):
+    if get_origin(hint) in (Union, list, set, dict):
         return all(map(_is_plain, get_args(hint)))
     return hint in _PLAIN or isinstance(hint, EnumType)
 

@@ -301,7 +301,7 @@ class BoundedValidation:
             part = _with_bound(part, is_counted=id(original) in counted)
             if id(original) in tagged:
                 tags = [tags_of(choice, self._by_reference) for choice in original["choices"]]
-                part["choices"] = list(map(with_tag_check, part["choices"], tags, strict=False))
+                part["choices"] = list(map(with_tag_check, part["choices"], tags))
             if id(original) in self._recursive_unions:
                 return _wrapped(_count_steps, part)
             return part

@@ -78,9 +78,7 @@ class Piece:
         """Return whether ``columns`` have the very same items from ``start`` on."""
         end = start + self.length
         pairs = zip(columns, self.columns, strict=True)
-        return end <= len(columns[0]) and all(
-            all(map(is_, column[start:end], held, strict=False)) for column, held in pairs
-        )
+        return end <= len(columns[0]) and all(all(map(is_, column[start:end], held)) for column, held in pairs)
 
     def load(self, load: Convert) -> Any:
         """Return copies of the items for a constructor. It gets the same ones again, unless it has changed them."""

@@ -109,7 +109,7 @@ class Snapshot:
             if [*map(len, containers)] != lengths:
                 return False
         try:
-            return all(all(map(is_, read(group), column, strict=False)) for read, group, column in self._columns)
+            return all(all(map(is_, read(group), column)) for read, group, column in self._columns)
         except AttributeError:  # a field was deleted
             return False
 
