@@ -93,3 +93,12 @@ def test_the_refusal_of_extra_items_has_a_remedy():
         compile_validator(Scores).dump({"total": 1, "ada": 1})
     with pytest.raises(ShapeError, match=r"one of Profile: age, nick$"):
         compile_validator(Profile).dump({"ada": 1})
+
+
+type Authors = list["Author"]
+type Nested = list["Nested"] | Annotated[Authors, "anyone"]
+
+
+@pytest.mark.parametrize("alias", [Authors, Annotated[Authors, "anyone"], dict[str, Authors], Nested])
+def test_a_quoted_class_in_an_alias_is_found(alias):
+    assert {found.kind for found in classes_in(alias)} == {Author}

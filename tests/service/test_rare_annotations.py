@@ -9,6 +9,7 @@ from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator, compiler, decode
 from swimring.service import contract_source
 from swimring.service.contracts import description
+from swimring.service.keys.reminders import ReminderEndpoint
 from tests.support.values.written_contracts import check, contract_of, imported, program
 
 GET = "@app.on('get')\nasync def get(request: Request) -> Value: ..."
@@ -210,3 +211,14 @@ def test_a_generic_alias_as_a_state_needs_initial():
     with pytest.raises(ConfigError, match=r"initial of own_keys.*a function that returns the state"):
         program("type Bag[T] = list[T]", "app.own_keys(Bag[int], replicas=0)")
     program("type Bag[T] = list[T]", "app.own_keys(Bag[int], replicas=0, initial=list)")
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+@pytest.mark.parametrize(
+    ("alias", "annotation"),
+    [("Due = Reminder[Tag]", "Due"), ("type Due = Reminder[Tag]", "Due"), ("type Due[T] = Reminder[T]", "Due[Tag]")],
+)
+def test_the_data_of_a_reminder_has_its_type_behind_an_alias(alias, annotation, as_text):
+    source = f"from swimring import Reminder\n{TAG}{alias}\nasync def ring(request, reminder: {annotation}): ..."
+    own = service_module(source, as_text=as_text)
+    assert ReminderEndpoint("ring", own.ring, once=True, shared=False).kind is own.Tag
