@@ -5,6 +5,7 @@ a network namespace.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -65,7 +66,8 @@ class Bed(ABC):
         # pip would evaluate the markers of the dependencies for the system on which it runs.
         resolve = "uv", "pip", "compile", "--quiet", "pyproject.toml", "-", "--constraint", "tests/constraints.txt"
         _run(*resolve, *_EXTRAS, *for_uv, "--output-file", listed, input="\n".join(_TOOLS), text=True, cwd=ROOT)
-        download = sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"
+        pip = "uv", "tool", "run", "--quiet", "--python", sys.executable, "pip"  # an environment of uv has no pip
+        download = *pip, "download", "--quiet", "--no-deps", "--only-binary=:all:"
         _run(*download, *for_pip, "--requirement", listed, "--dest", self.folder / "wheels")
 
 
@@ -93,7 +95,7 @@ class MacBed(Bed):
 class WindowsBed(Bed):
     platform = "win32"
     python = r".nox\tests\Scripts\python"
-    _VERSION = "3.11"  # later ones call two functions that Wine 8 lacks
+    _VERSION = "3.14"  # conda-forge has no 3.15 for Windows yet
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -114,6 +116,10 @@ class WindowsBed(Bed):
 
     def _complete_wine(self) -> None:
         shutil.copy(HERE / "wine" / "sitecustomize.py", self._home / "Lib")
+        # Python can do without VariantToString and CopyFile2. Its files change, since pip builds without sitecustomize.
+        (self._home / "DLLs" / "_wmi.pyd").unlink()
+        copying = self._home / "Lib" / "shutil.py"
+        copying.write_bytes(copying.read_bytes().replace(b'hasattr(_winapi, "CopyFile2")', b"False"))
         # Wheels in Rust call ProcessPrng. This library forwards it to an older function.
         exports = self.folder / "random.def"
         exports.write_text("LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
@@ -131,6 +137,9 @@ class WindowsBed(Bed):
         _run("wineserver", "--persistent", **silent)  # it makes all sockets
         _run(*self.shell("exit"), **silent)
         super().start()
+        project = self.clone / "pyproject.toml"
+        lowered = f'requires-python = ">={self._VERSION}"'
+        project.write_text(re.sub(r"(?m)^requires-python = .*", lowered, project.read_text()))
 
     def spell(self, line: str) -> str:
         return line.replace("python3", "python").replace(".venv/bin/", ".venv\\Scripts\\")
