@@ -62,10 +62,14 @@ class Kqueue:
     def __init__(self):
         self._epoll = epoll()
         self.fileno = self._epoll.fileno
-        self.close = self._epoll.close
         self._polled = {}  # events by descriptor and filter
         self._files = {}  # the same for regular files, which epoll refuses
         self._pidfds = {}  # descriptors by process id
+
+    def close(self):
+        self._epoll.close()
+        while self._pidfds:
+            os.close(self._pidfds.popitem()[1])
 
     def control(self, changes, most, timeout=None):
         for event in changes or ():
@@ -165,11 +169,12 @@ sysconfig.get_config_vars()  # it finds its data by the name of the system
 sys.platform = "darwin"
 for module, names in ONLY_ON_LINUX.items():
     remove(module, names.split())
+os.process_cpu_count = os.cpu_count  # that of Linux calls sched_getaffinity
 vars(select).update(kqueue=Kqueue, kevent=Kevent, KQ_EV_ADD=ADD, KQ_EV_DELETE=DELETE, KQ_EV_ONESHOT=ONE_SHOT)
 vars(select).update(KQ_FILTER_READ=READ, KQ_FILTER_WRITE=WRITE, KQ_FILTER_PROC=PROCESS, KQ_NOTE_EXIT=1 << 31)
 sys.modules.pop("selectors", None)  # `socket` has imported it, and it has chosen epoll
-libraries = sys.modules["ctypes.macholib.dyld"] = types.ModuleType("dyld")  # Debian's Python lacks it
-libraries.dyld_find = lambda _name: None
+ctypes.util = sys.modules["ctypes.util"] = types.ModuleType("ctypes.util")  # the real one needs the loader of macOS
+ctypes.util.find_library = lambda _name: None
 
 proxies = sys.modules["_scproxy"] = types.ModuleType("_scproxy")  # for urllib
 proxies._get_proxies = dict

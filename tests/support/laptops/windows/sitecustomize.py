@@ -35,7 +35,8 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)
-subprocess._USE_POSIX_SPAWN = False
+os.process_cpu_count = os.cpu_count  # that of Linux calls sched_getaffinity
+subprocess._USE_POSIX_SPAWN = subprocess._CAN_USE_PIDFD_OPEN = False
 subprocess.Popen.kill = lambda process: process.send_signal(signal.Signals.SIGKILL)
 
 
