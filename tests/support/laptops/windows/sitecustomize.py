@@ -16,8 +16,9 @@ from importlib import import_module
 del _socket.socketpair  # Python then binds, connects and accepts on loopback
 sys.modules.pop("socket", None)
 socket = import_module("socket")
+shutil = import_module("shutil")
 subprocess = import_module("subprocess")
-for chooses_by_system in ("asyncio", "shutil", "trio"):
+for chooses_by_system in ("asyncio", "trio"):
     import_module(chooses_by_system)
 
 sys.modules.update(dict.fromkeys(["grp", "pty", "pwd", "readline", "resource", "syslog", "termios", "tty"]))
@@ -36,6 +37,7 @@ for module, names in {
     for name in names.split():
         vars(module).pop(name, None)
 os.process_cpu_count = os.cpu_count  # that of Linux calls sched_getaffinity
+shutil._rmtree_impl = shutil._rmtree_unsafe  # that of Linux needs O_NONBLOCK
 subprocess._USE_POSIX_SPAWN = subprocess._CAN_USE_PIDFD_OPEN = False
 subprocess.Popen.kill = lambda process: process.send_signal(signal.Signals.SIGKILL)
 
