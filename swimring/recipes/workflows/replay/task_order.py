@@ -227,6 +227,7 @@ class _OrderedCoroutine:
     cr_code = property(attrgetter("inner.cr_code"))
     cr_frame = property(attrgetter("inner.cr_frame"))
     cr_running = property(attrgetter("inner.cr_running"))
+    cr_state = property(attrgetter("inner.cr_state"))
     cr_suspended = property(attrgetter("inner.cr_suspended"))
 
     def __init__(self, inner: Any, rounds: Rounds) -> None:
