@@ -112,8 +112,9 @@ async def read_topics():
         numbers, begun = itertools.count(), trio.Event()
 
         async def send(topic):
-            sent[topic].append(str(next(numbers)))
-            await balancer.post_until_answered("/api/news/send", {"topic": topic, "payload": sent[topic][-1]}, "n")
+            payload = str(next(numbers))
+            sent[topic].append(payload)
+            await balancer.post_until_answered("/api/news/send", {"topic": topic, "payload": payload}, payload)
 
         async def read():
             nonlocal last_id
