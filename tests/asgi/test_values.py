@@ -329,6 +329,17 @@ async def test_numbers_that_are_not_finite_are_refused_as_input_and_written_as_t
         assert any(name.startswith(kind.__name__) for name in document.json["components"]["schemas"])
 
 
+type Numbered[T] = tuple[T, Bill]
+
+
+@simulated
+async def test_a_number_that_is_not_finite_is_refused_behind_a_generic_alias(network):
+    echo = Echo({"bill": Numbered[int]})
+    async with echo.served(network):
+        await echo.assert_arrives("bill", '[1, {"rate": 2}]', (1, Bill(rate=2)))
+        await echo.assert_refused("bill", '[1, {"rate": "NaN"}]')
+
+
 # ---------------------------------------------------------------------------------------------------------------- costs
 
 

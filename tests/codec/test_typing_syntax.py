@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, datetime
 from typing import Annotated, NotRequired, ReadOnly, Required, TypedDict
 from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 import typing_extensions
 
-from swimring import ConfigError, Serializer
+from swimring import ConfigError, Converted, Serializer, upgrade
 from swimring.codec import ShapeError, compile_validator
-from swimring.codec.classes.structs import classes_in
 from swimring.codec.schemas.type_source import TypeSource
+from tests.support.values.written_contracts import imported
 
 
 class Profile(TypedDict):
@@ -75,10 +76,6 @@ def test_a_datetime_in_a_generic_alias_keeps_its_zone():
     assert posts.load(posts.dump(post)).text[2].tzinfo is paris
 
 
-def test_the_classes_in_a_generic_alias_are_found():  # the check of a deploy for renamed fields searches in this way
-    assert {found.kind for found in classes_in(Post)} == {Post, Author}
-
-
 def test_a_contract_names_the_remedy_for_a_generic_alias():
     with pytest.raises(ConfigError, match=r"Signed.*an alias with type parameters.*write out the type"):
         TypeSource((), errors=()).of(Signed[str])
@@ -95,10 +92,88 @@ def test_the_refusal_of_extra_items_has_a_remedy():
         compile_validator(Profile).dump({"ada": 1})
 
 
-type Authors = list["Author"]
-type Nested = list["Nested"] | Annotated[Authors, "anyone"]
+class Shelf[Author](TypedDict):
+    all: list[Author]
 
 
-@pytest.mark.parametrize("alias", [Authors, Annotated[Authors, "anyone"], dict[str, Authors], Nested])
-def test_a_quoted_class_in_an_alias_is_found(alias):
-    assert {found.kind for found in classes_in(alias)} == {Author}
+class Ranking(Shelf[Author]):
+    best: Author
+
+
+def test_a_type_parameter_of_a_base_hides_no_class_of_the_module():
+    loaded = compile_validator(Ranking).load({"all": [{"name": "ada"}], "best": {"name": "bob"}})
+    assert loaded == {"all": [Author("ada")], "best": Author("bob")}
+
+
+@pytest.mark.parametrize("head", ["", "from __future__ import annotations"])
+def test_an_inherited_key_with_a_constraint_has_the_argument_of_its_base(head):
+    module = imported(f"""{head}
+from datetime import date
+from typing import Annotated, TypedDict
+from pydantic import Field
+class Page[T](TypedDict): items: Annotated[list[T], Field(max_length=3)]
+class Days(Page[date]): pass
+""")
+    assert compile_validator(module.Days).load({"items": ["2030-01-01"]}) == {"items": [date(2030, 1, 1)]}
+
+
+@dataclass
+class Box[T]:
+    item: T
+
+
+@dataclass
+class Dated(Box[date], dict):
+    pass
+
+
+def test_a_dataclass_that_is_a_dict_gives_its_base_the_arguments():
+    assert compile_validator(Dated).load({"item": "2030-01-01"}).item == date(2030, 1, 1)
+
+
+type Counted[T] = tuple[T, Author]
+
+
+def count_one_more(counted):
+    return counted[0] + 1, counted[1]
+
+
+class Tally(pydantic.BaseModel):
+    counted: Annotated[Counted[int], pydantic.AfterValidator(count_one_more), Converted]
+
+
+def test_a_validator_around_a_generic_alias_converts_once():
+    tallies = Serializer(Tally)
+    assert tallies.load(tallies.dump(Tally(counted=(1, Author("ada"))))).counted == (2, Author("ada"))
+
+
+def test_a_generic_alias_may_name_a_registered_type_that_pydantic_reads():
+    module = imported("""
+from fractions import Fraction
+from swimring import codec
+class Share(Fraction):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source, handler): return handler(Fraction)
+codec.register(Share, dump=str, load=Share)
+type Weighted[T] = tuple[T, Share]
+""")
+    assert compile_validator(module.Weighted[str]).load(["a", "1/2"]) == ("a", 0.5)
+
+
+@upgrade(2, dict)
+@dataclass
+class Price:
+    cents: int
+
+
+type Prices[T] = dict[T, Price]
+
+
+@dataclass
+class Catalogue:
+    name: str
+    _cache: Prices[str] = field(init=False, default_factory=dict)
+
+
+def test_a_class_behind_the_generic_alias_of_a_cache_does_not_change_the_digest():
+    assert Serializer(Catalogue).digest(Catalogue("ada")) == Serializer(Author).digest(Author("ada"))

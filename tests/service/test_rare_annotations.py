@@ -216,9 +216,38 @@ def test_a_generic_alias_as_a_state_needs_initial():
 @pytest.mark.parametrize("as_text", [False, True])
 @pytest.mark.parametrize(
     ("alias", "annotation"),
-    [("Due = Reminder[Tag]", "Due"), ("type Due = Reminder[Tag]", "Due"), ("type Due[T] = Reminder[T]", "Due[Tag]")],
+    [
+        ("Due = Reminder[Tag]", "Due"),
+        ("type Due = Reminder[Tag]", "Due"),
+        ("type Due = Reminder['Tag']", "Due"),
+        ("type Due[T] = Reminder[T]", "Due[Tag]"),
+        ("type Of[Unused, T] = Reminder[T]\ntype Due = Of[int, Tag]", "Due"),
+    ],
 )
 def test_the_data_of_a_reminder_has_its_type_behind_an_alias(alias, annotation, as_text):
     source = f"from swimring import Reminder\n{TAG}{alias}\nasync def ring(request, reminder: {annotation}): ..."
     own = service_module(source, as_text=as_text)
     assert ReminderEndpoint("ring", own.ring, once=True, shared=False).kind is own.Tag
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+@pytest.mark.parametrize(
+    "alias",
+    [
+        "type Due = Reminder[int] | Reminder[str]",
+        "type Due = Reminder['DefinedLater']",
+        "type Due = Reminder[sys.for_type_checkers]",
+        "Due = Annotated[Reminder, 'any data']",
+    ],
+)
+def test_a_reminder_takes_plain_data_if_its_alias_gives_no_single_type(alias, as_text):
+    head = "from typing import Annotated\nfrom swimring import Reminder"
+    own = service_module(f"{head}\n{alias}\nasync def ring(request, reminder: Due): ...", as_text=as_text)
+    endpoint = ReminderEndpoint("ring", own.ring, once=True, shared=False)
+    assert endpoint.load(endpoint.dump(1)) == 1
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+def test_the_alias_of_a_request_need_not_have_a_value(as_text):
+    source = "type Asked = sys.for_type_checkers\n@app.on('get')\nasync def get(request: Asked) -> None: ..."
+    assert not service_module(source, as_text=as_text).get.has_items
