@@ -117,6 +117,38 @@ class Days(Page[date]): pass
     assert compile_validator(module.Days).load({"items": ["2030-01-01"]}) == {"items": [date(2030, 1, 1)]}
 
 
+@pytest.mark.parametrize("package", ["typing", "typing_extensions"])
+@pytest.mark.parametrize("head", ["", "from __future__ import annotations"])
+@pytest.mark.parametrize("rule", ["Field(max_length=3)", "Field(title=f'{3} days')", "AfterValidator(lambda x: x)"])
+def test_a_class_may_use_the_variable_of_an_inherited_key_with_a_constraint(package, head, rule):
+    module = imported(f"""{head}
+from datetime import date
+from {package} import Annotated, Generic, TypedDict, TypeVar
+from pydantic import AfterValidator, Field
+T = TypeVar("T")
+class Page(TypedDict, Generic[T]): items: Annotated[list[T], {rule}]
+class Days(Page[date], Generic[T]): note: T
+class Long(Page[T]): items: Annotated[list[T], Field(max_length=9)]
+""")
+    loaded = compile_validator(module.Days[str]).load({"items": ["2030-01-01"], "note": "2030-01-01"})
+    assert loaded == {"items": [date(2030, 1, 1)], "note": "2030-01-01"}
+    assert compile_validator(module.Long[int]).load({"items": [1] * 9}) == {"items": [1] * 9}
+
+
+@pytest.mark.parametrize("package", ["typing", "typing_extensions"])
+@pytest.mark.parametrize(("head", "key"), [("", "T"), ("from __future__ import annotations", "T"), ("", "'T'")])
+def test_a_key_has_the_argument_of_the_class_that_has_declared_it_last(package, head, key):
+    module = imported(f"""{head}
+from datetime import date
+from {package} import ReadOnly, TypedDict
+class Slot[T](TypedDict): item: ReadOnly[{key}]
+class Inherited[T](Slot[date]): pass
+class Narrowed[T](Slot[object]): item: ReadOnly[T]
+""")
+    for kind in module.Inherited[int], module.Narrowed[date]:
+        assert compile_validator(kind).load({"item": "2030-01-01"}) == {"item": date(2030, 1, 1)}
+
+
 @dataclass
 class Box[T]:
     item: T
