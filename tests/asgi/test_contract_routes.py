@@ -58,6 +58,18 @@ def test_an_answer_lacks_the_fields_that_a_newer_service_has_added(kind):
     assert answers([new.app, front], api.api, front) == [[{"name": "tea"}]] * 2
 
 
+@pytest.mark.parametrize(
+    ("alias", "hint"), [("ByName[K] = dict[K, api.User]", "ByName[str]"), ("ByName = dict[str, 'api.User']", "ByName")]
+)
+def test_an_answer_lacks_the_fields_of_a_newer_service_behind_an_alias(alias, hint):
+    head = HEADS["open model"].format("User") + "\n name: str"
+    api = contract_of(program(head, returning("User", "None")))
+    front = program(
+        f"import {api.__name__} as api\ntype {alias}", returning(hint, "{'a': api.User(name='ada', cost=7)}")
+    )
+    assert answers([front.app], front.app) == [{"a": {"name": "ada"}}]
+
+
 def test_a_model_of_the_program_itself_keeps_its_extra_fields():
     own = program(HEADS["open model"].format("Tags"), returning("Tags", "Tags(colour='red')"))
     assert answers([own.app], own.app, contract_of(own).api) == [{"colour": "red"}, {}]
