@@ -149,6 +149,28 @@ class Narrowed[T](Slot[object]): item: ReadOnly[T]
         assert compile_validator(kind).load({"item": "2030-01-01"}) == {"item": date(2030, 1, 1)}
 
 
+def test_a_name_of_the_module_hides_no_type_parameter():
+    module = imported("""from __future__ import annotations
+from typing import TypedDict, TypeVar
+T = TypeVar("T")
+class Page[T](TypedDict): items: list[T]
+class Top[T](Page[T]): best: T
+class Mixed[T](Page): best: T
+""")
+    day = date(2030, 1, 1)
+    stored = {"items": ["2030-01-01"], "best": "2030-01-01"}
+    assert compile_validator(module.Top[date]).load(stored) == {"items": [day], "best": day}
+    assert compile_validator(module.Mixed[date]).load(stored) == {"items": ["2030-01-01"], "best": day}
+
+
+def test_an_inherited_key_has_the_names_of_its_own_module():
+    head = "from __future__ import annotations\nfrom typing import TypedDict\n"
+    base = imported(f"{head}from datetime import date as Due\nclass Task(TypedDict): due: Due")
+    module = imported(f"{head}from {base.__name__} import Task\nDue = str\nclass Job(Task): text: Due")
+    loaded = compile_validator(module.Job).load({"due": "2030-01-01", "text": "2030-01-01"})
+    assert loaded == {"due": date(2030, 1, 1), "text": "2030-01-01"}
+
+
 @dataclass
 class Box[T]:
     item: T
