@@ -14,8 +14,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from swimring.codec import RESULT, compile_validator, lacks_serializer, read_input_mark
-from swimring.codec.classes.structs import all_parts_of
+from swimring.codec import RESULT, all_classes_in, compile_validator, lacks_serializer, read_input_mark
 from swimring.errors import ConfigError
 from swimring.service import CONTRACTS, for_web, outputs_of
 
@@ -44,17 +43,13 @@ def without_extra_fields[T](write: Callable[[Any], T], hint: object) -> Callable
 
     Such a field may be one that a newer service declares and excludes. The models of the program itself keep theirs.
     """
-    open_models = _open_models_in(hint)
+    open_models = frozenset(found.kind for found in all_classes_in(hint) if found.takes_extra)
     if not open_models:
         return write
     outputs = (outputs_of(endpoint) for contract in CONTRACTS for endpoint in contract.endpoints)
-    of_contracts = open_models.intersection(model for output in outputs for model in _open_models_in(output))
+    of_contracts = open_models.intersection(found.kind for output in outputs for found in all_classes_in(output))
     if not of_contracts:
         return write
     # A round trip through this validator drops the extra fields.
     closed = compile_validator(hint, form=replace(RESULT, without_extra=of_contracts))
     return lambda value: write(closed.load(closed.dump(value)))
-
-
-def _open_models_in(hint: object) -> frozenset[type]:
-    return frozenset(found.kind for _part, found in all_parts_of(hint) if found is not None and found.takes_extra)
