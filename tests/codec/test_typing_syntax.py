@@ -231,3 +231,34 @@ class Catalogue:
 
 def test_a_class_behind_the_generic_alias_of_a_cache_does_not_change_the_digest():
     assert Serializer(Catalogue).digest(Catalogue("ada")) == Serializer(Author).digest(Author("ada"))
+
+
+def test_a_class_behind_a_generic_alias_can_be_upgraded_once_the_type_is_written_out():
+    def order(annotation, decorator=""):
+        return imported(f"""
+from dataclasses import dataclass
+from swimring import upgrade
+{decorator}
+@dataclass
+class Line: cents: int
+type Lines[K] = dict[K, Line]
+@dataclass
+class Order: lines: {annotation}
+""")
+
+    old = order("Lines[str]")
+    stored = Serializer(old.Order).dump(old.Order({"tea": old.Line(2)}))
+    in_cents = "@upgrade(2, lambda line: {'cents': line['cents'] * 100})"
+    with pytest.raises(ConfigError, match=r"Order\.lines"):
+        Serializer(order("Lines[str]", in_cents).Order)
+    assert Serializer(order("dict[str, Line]", in_cents).Order).load(stored).lines["tea"].cents == 200
+
+
+def test_a_key_that_is_narrowed_with_another_type_variable_has_its_argument():
+    module = imported("""
+from typing import Generic, ReadOnly, TypedDict, TypeVar
+T, U = TypeVar("T"), TypeVar("U")
+class Slot(TypedDict, Generic[T]): item: ReadOnly[T]
+class Narrowed(Slot[object], Generic[U]): item: ReadOnly[U]
+""")
+    assert compile_validator(module.Narrowed[date]).load({"item": "2030-01-01"}) == {"item": date(2030, 1, 1)}
