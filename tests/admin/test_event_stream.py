@@ -385,3 +385,14 @@ async def test_a_ring_with_too_many_ranges_says_that_it_is_cut(network):
             await trio.sleep(5)
             ring = json.loads((await site.respond(HttpRequest(method="GET", path="/api/ring", query={}))).body)
             assert ring["truncated"] == is_cut == (int(ring["arcs"][-1][1]) < 2**64 - 1)
+
+
+@simulated
+async def test_members_and_time_line_are_never_older_than_a_report(network):
+    """A user who follows a finding at once gets a view of the node, which the page draws only once."""
+    async with shown(network, "ab", Shop()) as (_, site), opened(site) as page:
+        with network.isolate("b"):  # so a report waits for b, until the moment when b is declared dead
+            await page.until("cluster", lambda data: any(each["check"] == "dead" for each in data["findings"]))
+            assert page.last("members")[1]["status"] == "dead"
+            entries = [entry["text"] for name, value in page.events if name == "timeline" for entry in value]
+            assert "b is dead" in entries
