@@ -163,6 +163,20 @@ class Mixed[T](Page): best: T
     assert compile_validator(module.Mixed[date]).load(stored) == {"items": ["2030-01-01"], "best": day}
 
 
+@pytest.mark.parametrize("head", ["", "from __future__ import annotations"])
+@pytest.mark.parametrize("parameter", ["T = date", "T: date", "T: 'date'", "T: (date, int)"])
+def test_a_base_without_arguments_has_the_default_or_the_bound_of_its_parameter(head, parameter):
+    module = imported(f"""{head}
+from datetime import date
+from typing import TypedDict
+class Page[{parameter}](TypedDict): items: list[T]
+class Days(Page): count: int
+""")
+    validator, days = compile_validator(module.Days), {"items": [date(2030, 1, 1)], "count": 1}
+    assert validator.load({"items": ["2030-01-01"], "count": 1}) == days
+    assert validator.load(validator.dump(days)) == days
+
+
 def test_an_inherited_key_has_the_names_of_its_own_module():
     head = "from __future__ import annotations\nfrom typing import TypedDict\n"
     base = imported(f"{head}from datetime import date as Due\nclass Task(TypedDict): due: Due")
