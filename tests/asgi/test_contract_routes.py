@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from swimring import ConfigError, Request, Service, asgi
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
-from tests.support.values.written_contracts import contract_of, program, routes_on
+from tests.support.values.written_contracts import contract_of, imported, program, routes_on
 
 pytestmark = pytest.mark.slow
 
@@ -68,6 +68,20 @@ def test_an_answer_lacks_the_fields_of_a_newer_service_behind_an_alias(alias, hi
         f"import {api.__name__} as api\ntype {alias}", returning(hint, "{'a': api.User(name='ada', cost=7)}")
     )
     assert answers([front.app], front.app) == [{"a": {"name": "ada"}}]
+
+
+def test_an_answer_lacks_the_fields_of_a_newer_service_beside_a_name_that_a_later_module_defines():
+    api = contract_of(program(HEADS["open model"].format("User") + "\n name: str", returning("User", "None")))
+    teams = imported(f"""import {api.__name__} as api
+from pydantic import BaseModel
+type Members = tuple[api.User, list["Group"]]
+class Team(BaseModel): members: Members
+""")
+    front = program(
+        f"from {teams.__name__} import Team, api\nclass Group(BaseModel): name: str\nTeam.model_rebuild()",
+        returning("Team", "Team(members=(api.User(name='ada', cost=7), []))"),
+    )
+    assert answers([front.app], front.app) == [{"members": [{"name": "ada"}, []]}]
 
 
 def test_a_model_of_the_program_itself_keeps_its_extra_fields():

@@ -329,15 +329,28 @@ async def test_numbers_that_are_not_finite_are_refused_as_input_and_written_as_t
         assert any(name.startswith(kind.__name__) for name in document.json["components"]["schemas"])
 
 
+class Sheet[T](BaseModel):
+    items: list[T]
+
+
 type Numbered[T] = tuple[T, Bill]
+type Sheets[T] = list[Sheet[T]]
+
+
+class Binder(BaseModel):
+    first: Numbered[int] | None = None
+    sheets: Sheets[Bill] = []
 
 
 @simulated
-async def test_a_number_that_is_not_finite_is_refused_behind_a_generic_alias(network):
-    echo = Echo({"bill": Numbered[int]})
-    async with echo.served(network):
-        await echo.assert_arrives("bill", '[1, {"rate": 2}]', (1, Bill(rate=2)))
-        await echo.assert_refused("bill", '[1, {"rate": "NaN"}]')
+async def test_a_number_that_is_not_finite_is_refused_behind_a_generic_alias_in_a_model(network):
+    async with Echo({"binder": Binder}).served(network) as echo:
+        for text, binder in (
+            ('{"first": [1, {"limit": %s}]}', Binder(first=(1, Bill(limit=2)))),
+            ('{"sheets": [{"items": [{"limit": %s}]}]}', Binder(sheets=[Sheet[Bill](items=[Bill(limit=2)])])),
+        ):
+            await echo.assert_arrives("binder", text % 2, binder)
+            await echo.assert_refused("binder", text % '"NaN"')
 
 
 # ---------------------------------------------------------------------------------------------------------------- costs
