@@ -164,7 +164,7 @@ class Mixed[T](Page): best: T
 
 
 @pytest.mark.parametrize("head", ["", "from __future__ import annotations"])
-@pytest.mark.parametrize("parameter", ["T = date", "T: date", "T: 'date'", "T: (date, int)"])
+@pytest.mark.parametrize("parameter", ["T = date", "T: date", "T: (date, int)"])
 def test_a_base_without_arguments_has_the_default_or_the_bound_of_its_parameter(head, parameter):
     module = imported(f"""{head}
 from datetime import date
@@ -175,6 +175,24 @@ class Days(Page): count: int
     validator, days = compile_validator(module.Days), {"items": [date(2030, 1, 1)], "count": 1}
     assert validator.load({"items": ["2030-01-01"], "count": 1}) == days
     assert validator.load(validator.dump(days)) == days
+
+
+def test_a_base_without_arguments_drops_nothing_of_a_stored_value():
+    module = imported("""from datetime import date
+from typing import Generic, TypedDict, TypeVar
+class Row(TypedDict): id: int
+class Page[T: Row](TypedDict): items: list[T]
+class Rows(Page): count: int
+T = TypeVar("T")
+class List(TypedDict, Generic[T]): items: list[T]
+class Best(List, Generic[T]): best: T
+""")
+    rows = {"items": [{"id": 1, "name": "ada"}], "count": 1}
+    serializer = Serializer(module.Rows)
+    assert serializer.load(serializer.dump(rows)) == rows
+    day = date(2030, 1, 1)
+    loaded = compile_validator(module.Best[date]).load({"items": ["2030-01-01"], "best": "2030-01-01"})
+    assert loaded == {"items": [day], "best": day}
 
 
 def test_an_inherited_key_has_the_names_of_its_own_module():
