@@ -316,6 +316,7 @@ async def check_owner_and_running_calls_of_a_typed_key(node: Node, browser: Brow
     assert owner in told
     assert "watch (dashboard_service.py:" in told
     assert "ticking" in told
+    assert await browser.run(TYPE + found, "another key") == ""
 
 
 async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> None:

@@ -218,9 +218,9 @@ async function showKeys(list, name, range) {
 async function pin(key) {
   const found = find("found");
   layers.marks.querySelectorAll(".pin").forEach((each) => each.remove());
+  text(found, ""); // until the answer comes, it would name the owner of another key
   if (!key || !ring) {
     pinned = null;
-    text(found, "");
     if (ring) showLegend();
     return;
   }
