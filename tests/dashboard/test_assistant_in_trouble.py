@@ -28,6 +28,12 @@ const done = arguments[0]
 addEventListener("hashchange", () => done(), { once: true })
 location.hash = "%s"
 """
+# Each of these two is one script, so that no answer of the server comes between its steps.
+DELETE_BEFORE_LOADED = f"""
+return new Promise((done) => {{ addEventListener("hashchange", done, {{ once: true }}); location.hash = "a" }})
+  .then(() => {{ document.getElementById("remove").click(); {QUESTIONS} }})
+"""
+DECIDE_TWICE = f"{CLICK}; return document.querySelectorAll('.approval button:enabled').length"
 
 
 @asynccontextmanager
@@ -130,9 +136,7 @@ async def test_a_slow_link_doubles_wipes_and_deletes_nothing_by_mistake(tmp_path
         await browser.slow_down(1.5)
 
         # Delete concerns only what the screen shows, and the way there and back opens one stream.
-        await browser.wait_for(GO_TO % "a")
-        assert await browser.run(QUESTIONS) == ""
-        await browser.run(CLICK, "#remove")
+        assert await browser.run(DELETE_BEFORE_LOADED) == ""
         for name in "b", "a":
             await browser.wait_for(GO_TO % name)
         await wait_ends(browser, 1)
@@ -145,8 +149,7 @@ async def test_a_slow_link_doubles_wipes_and_deletes_nothing_by_mistake(tmp_path
         assert await browser.run("return document.getElementById('text').value") == "The next question"
 
         # The first decision is the only one that is sent.
-        await browser.run(CLICK, ".approval button:last-child", ".approval button")
-        assert await browser.run(COUNT, ".approval button:enabled") == 0
+        assert await browser.run(DECIDE_TWICE, ".approval button:last-child", ".approval button") == 0
         await wait_ends(browser, 2)
         assert await browser.run(COUNT, ".tool") == 0
 

@@ -21,6 +21,13 @@ DRAFT = "return document.getElementById('draft').textContent"
 HAS_ENDS = "return document.querySelectorAll('.end').length === arguments[0]"
 CLICK = "document.querySelector(arguments[0]).click()"
 TITLES = "return [...document.querySelectorAll('#list a')].map((link) => link.textContent).join() === arguments[0]"
+ASK_UNTIL_DRAFT = f"""
+const draft = document.getElementById('draft')  // that of a short answer is gone after two seconds
+return new Promise((done) => {{
+  new MutationObserver(() => draft.textContent && done()).observe(draft, {{ childList: true }})
+  {ASK}
+}})
+"""
 TIME_STOP = """
 const pressed = performance.now()
 new MutationObserver(() => { window.stopTook = performance.now() - pressed })
@@ -79,8 +86,7 @@ async def test_an_answer_survives_a_reload_and_a_kill_and_can_be_stopped(monkeyp
             await browser.until(HAS_ENDS, 2)
             assert await browser.run("return document.querySelectorAll('.tool').length") == 1
 
-            await browser.run(ASK, QUESTION)
-            await browser.until(DRAFT)
+            await browser.run(ASK_UNTIL_DRAFT, QUESTION)
             run_id, _ = await anext(answers.app.runs(mesh))
             os.kill(workers.process_of(mesh.lookup(run_id, answers.app).name), signal.SIGKILL)
             await browser.until(HAS_ENDS, 3)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 ORDER_TEXT = "return document.getElementById('order-text').textContent"
+NOTE_ANIMATION = "document.getElementById('ring').onanimationstart = (event) => window.animation = event.animationName"
 READY = """
 const members = document.querySelectorAll("#members tbody tr");
 return members.length === arguments[0] && document.querySelector("#traffic tbody tr");
@@ -109,13 +110,14 @@ async def click(browser: Browser, selector: str) -> None:
 async def test_draining_a_node_from_the_page_changes_ring_and_time_line(tmp_path: Path) -> None:
     async with opened(tmp_path) as (cluster, _, browser):
         assert await browser.run("return document.getElementById('ring').dataset.moved") is None
+        await browser.run(NOTE_ANIMATION)
         await click(browser, "[aria-label='drain node-b']")
         await browser.run("document.getElementById('token').value = 'wrong'")
         await click(browser, "#order-do")
         assert await browser.until("return document.getElementById('order-error').textContent") == "wrong token"
         await browser.run("document.getElementById('token').value = arguments[0]", TOKEN)
         await click(browser, "#order-do")
-        await browser.until("return document.querySelector('#ring .moving')")
+        await browser.until("return window.animation === 'moving'")
         await browser.until("return !document.getElementById('order').open")
         await browser.until("return document.querySelector('#members [data-key=node-b] .state.left')")
         legend = "return [...document.querySelectorAll('#legend li')].map((each) => each.dataset.key).join()"
@@ -123,10 +125,9 @@ async def test_draining_a_node_from_the_page_changes_ring_and_time_line(tmp_path
         moved = float(await browser.run("return document.getElementById('ring').dataset.moved"))
         assert 0.15 < moved < 0.6
         assert "node-b → node-" in await browser.run("return document.querySelector('#moves li').textContent")
-        kinds = await browser.run(
-            "return [...document.querySelectorAll('#timeline .kind')].map((each) => each.textContent)"
-        )
-        assert {"drain", "left", "ring", "took"} <= set(kinds)
+        kinds = "[...document.querySelectorAll('#timeline .kind')].map((each) => each.textContent)"
+        for kind in "drain", "left", "ring", "took":  # the time-line comes after the members
+            await browser.until(f"return {kinds}.includes(arguments[0])", kind)
         assert await cluster.nodes["node-b"].wait_ended() == 0
         await browser.until("return !document.querySelector('#ring .moving')")
 

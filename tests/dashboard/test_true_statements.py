@@ -113,6 +113,7 @@ async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_fro
         await browser.run("document.getElementById('token').focus()")
         await browser.press(*TOKEN, ENTER)
         await engineer.sees("[aria-label='uncordon amber']")
+        await browser.until("return !document.getElementById('order').open")
 
         await browser.run("document.querySelector(\"[aria-label='drain amber']\").focus()")
         await browser.hold_enter(repeats=5)
