@@ -93,6 +93,7 @@ async def test_a_list_of_running_calls_says_where_it_is_cut_and_when_it_was_read
     async with open_site(tmp_path, BANK) as (site, engineer), trio.open_nursery() as nursery:
         for number in range(101):
             nursery.start_soon(site.mesh.call, bank.queue, f"k{number}")
+        await site.mesh.call(bank.wait_queued, "clerk", 101)  # a call is in flight before its handler begins
         await engineer.sees("#tile-rate-more", "101 in flight")
         await site.browser.run(CLICK, "#run button")
         assert (await engineer.sees("#running .note", "read at")).startswith("100 calls on 1 of 1 nodes")

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 
 import trio
+from trio_util import AsyncValue
 
 from swimring import Request, Service
 
@@ -18,6 +19,7 @@ class Bank:
         self.trouble = Frozen
         self.app = app = Service("bank", errors=[Frozen])
         wallets = app.own_keys(int, sends=True, **options)
+        queued = AsyncValue(0)
 
         @app.on("pay", once=True)
         async def pay(request: Request, to: str, coins: int, times: int = 1, purpose: str = "MARK rent") -> None:
@@ -39,9 +41,14 @@ class Bank:
 
         @app.on("queue")
         async def queue(request: Request) -> None:
+            queued.value += 1
             await trio.sleep_forever()
 
-        self.pay, self.queue = pay, queue
+        @app.on("wait_queued")
+        async def wait_queued(request: Request, count: int) -> None:
+            await queued.wait_value(count)
+
+        self.pay, self.queue, self.wait_queued = pay, queue, wait_queued
 
 
 bank = Bank(durable=True)
