@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "ceb4ecd3e"
-"""The commit of release 0.16."""
+LAST_RELEASE = "eb075afd9"
+"""The commit of release 0.17."""
 
 
 def default_folder() -> Path:

@@ -1,6 +1,5 @@
 """The upgrade steps that programs of the previous release's manual and examples need. docs/changes.md has each."""
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -13,11 +12,4 @@ class Step:
     """Takes the step in the source of one file."""
 
 
-def choose_kind_of_reminder(source):
-    """Write the former default into each `on_reminder` that has only a name."""
-    return re.sub(r'(\.on_reminder\("\w+")\)', r"\1, once=False)", source)
-
-
-STEPS = [
-    Step("say what a failed attempt leaves", choose_kind_of_reminder),
-]
+STEPS: list[Step] = []
