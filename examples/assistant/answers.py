@@ -117,7 +117,7 @@ async def answer(run: WorkflowRun, chat: str, question: int) -> None:
     run.log.info("the answer has ended: %s", reason)
 
 
-@chats.app.on("ask", once=True)
+@chats.app.on("ask", once=True, cancellable=True)
 async def ask(request: Request, text: Annotated[str, Field(min_length=1, max_length=10_000)]) -> int:
     """Store a question. One commit has the record, the state, and the start of the run."""
     own = conversations.of(request)

@@ -101,7 +101,7 @@ async def screen(request: Request, after: int = 0) -> AsyncIterator[Record[Messa
             yield item
 
 
-@app.on("delete", once=True)
+@app.on("delete", once=True, cancellable=False)
 async def delete(request: Request) -> None:
     """Delete a conversation with its whole history."""
     own = conversations.of(request)

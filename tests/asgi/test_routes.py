@@ -616,7 +616,7 @@ async def test_python_callers_share_a_name_and_so_do_the_calls_that_its_handler_
     relay, attempts = Service("relay"), []
     relay.own_keys(int, replicas=0)
 
-    @relay.on("pass on", once=True)
+    @relay.on("pass on", once=True, cancellable=True)
     async def pass_on(request: Request) -> int:
         attempts.append(await request.node.call(web_shop.add, "k"))
         raise ValueError("after the inner call")

@@ -77,7 +77,7 @@ async def read(request: Request) -> tuple[Thing, int]:
     return request.own.view, parts.of(request).last_id
 
 
-@app.on("delete", once=True)
+@app.on("delete", once=True, cancellable=True)
 async def delete(request: Request) -> None:
     await request.own.delete()
 
@@ -102,7 +102,7 @@ async def get_many(request: Request, ids: list[int | str]) -> list[tuple[int | s
     return [(name, len(value)) for name, value in (await parts.of(request).get_many(ids)).items()]
 
 
-@app.on("remind", once=True)
+@app.on("remind", once=True, cancellable=True)
 async def remind(request: Request, name: str, when: datetime | float) -> None:
     await request.own.remind(name, **{"at" if isinstance(when, datetime) else "after": when})
 

@@ -23,7 +23,7 @@ class Bank:
             request.own.state += coins
             return request.own.state
 
-        @app.on("pay", once=True)
+        @app.on("pay", once=True, cancellable=True)
         async def pay(request: Request) -> None:
             await request.own.remind("deliver", after=0)
 

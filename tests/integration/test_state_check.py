@@ -38,7 +38,7 @@ def make_program(amount, *, has_notes=True):
     @absent.workflow("ship")
     async def ship(run: WorkflowRun, price: Price) -> None: ...
 
-    @shop.on("buy", once=True)
+    @shop.on("buy", once=True, cancellable=True)
     async def buy(request: Request) -> None:
         await ship.start(carts.of(request), "r", Price(1))
 

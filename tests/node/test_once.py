@@ -40,7 +40,7 @@ class Bank:
         self.service = Service("bank", errors=[TooLittle])
         accounts = self.accounts = self.service.own_keys(Account, replicas=replicas)
 
-        @self.service.on("pay", once=True)
+        @self.service.on("pay", once=True, cancellable=True)
         async def pay(request: Request, amount: int, wait: float = 0.0) -> int:
             own = accounts.of(request)
             own.state.money += amount

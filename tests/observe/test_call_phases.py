@@ -21,7 +21,7 @@ app = Service("carts")
 carts = app.own_keys(int, durable=True)
 
 
-@app.on("add", once=True)
+@app.on("add", once=True, cancellable=True)
 async def add(request: Request, seconds: float) -> None:
     await trio.sleep(seconds)  # which refuses a negative number
     carts.of(request).state += 1

@@ -31,7 +31,7 @@ store = KeyValue("kv", Profile, replicas=1)
 hits = KeyValue("hits", int, replicas=1)
 
 
-@store.on("spend", once=True)
+@store.on("spend", once=True, cancellable=True)
 async def spend(request: Request, amount: int) -> int:
     """Change a value by what it is: a transaction on one key."""
     entry = store.of(request)
@@ -60,7 +60,7 @@ async def test_a_value_has_a_version_that_rises_with_each_write(network: Simulat
         assert third > second  # so that no expectation from before the deletion fits
 
 
-@store.on("put twice", once=True)
+@store.on("put twice", once=True, cancellable=True)
 async def put_twice(request: Request) -> int:
     entry = store.of(request)
     for name in ("first", "second"):

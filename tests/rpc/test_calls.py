@@ -361,10 +361,10 @@ async def test_thousands_of_cancelled_calls_leave_no_task_and_no_stream(clock: M
 
 async def test_nothing_of_one_request_is_seen_by_the_next_on_the_same_worker(clock: MockClock) -> None:
     mark: contextvars.ContextVar[str] = contextvars.ContextVar("mark", default="unset")
-    seen: list[tuple[str, float, trio.lowlevel.Task]] = []
+    seen: list[tuple[str, float, int]] = []  # a reference to a task would end its reuse
 
     async def leave_traces(incoming: IncomingCall) -> None:
-        seen.append((mark.get(), trio.current_effective_deadline(), trio.lowlevel.current_task()))
+        seen.append((mark.get(), trio.current_effective_deadline(), id(trio.lowlevel.current_task())))
         mark.set("left behind")
         await trio.lowlevel.checkpoint()
         assert mark.get() == "left behind"
@@ -377,7 +377,7 @@ async def test_nothing_of_one_request_is_seen_by_the_next_on_the_same_worker(clo
         for cmd in "second", "third":  # a call that waits keeps its worker, so two workers take turns at reading
             await peer.request(OutgoingCall(cmd=cmd))
     assert [mark for mark, _, _ in seen] == ["unset"] * 3
-    assert seen[0][2] is seen[2][2]
+    assert seen[0][2] == seen[2][2]
     assert seen[2][1] > trio.current_time() + 1000
 
 

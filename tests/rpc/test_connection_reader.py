@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from typing import TYPE_CHECKING
 
 import pytest
@@ -29,7 +30,7 @@ async def test_a_handler_that_does_not_wait_runs_in_the_task_that_reads(clock: M
     tasks = set()
 
     async def serve(_incoming: IncomingCall) -> None:
-        tasks.add(trio.lowlevel.current_task())
+        tasks.add(id(trio.lowlevel.current_task()))  # a reference to the task would end its reuse
 
     async with two_ends(serve) as (a, b, _):
         peer = await a.to(b)
@@ -37,7 +38,8 @@ async def test_a_handler_that_does_not_wait_runs_in_the_task_that_reads(clock: M
             with trio.fail_after(5):
                 await peer.request(call("c"))
             await trio.sleep(10)  # the deadline of a call that is over does not end reading
-        (task,) = tasks
+        (task_id,) = tasks
+        (task,) = (task for task in gc.get_objects() if id(task) == task_id)
         assert "receive_some" in [frame.f_code.co_name for frame, _line in task.iter_await_frames()]
 
 

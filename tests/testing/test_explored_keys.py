@@ -186,7 +186,7 @@ def enrolling(*, keeps_early):
             own = grades.of(request)
             own.state = ["enrolled", *(own.state if keeps_early else [])]
 
-        @app.on("examine", once=True)
+        @app.on("examine", once=True, cancellable=True)
         async def examine(request: Request) -> None:
             await trio.sleep(0.1)  # so the enrolment comes first, unless it is retried
             await grades.of(request).send(note, "pupil", ["passed"])
@@ -395,7 +395,7 @@ def donating(*, sends):
             coins.of(request).state += amount
             return coins.of(request).state
 
-        @app.on("donate", once=True)
+        @app.on("donate", once=True, cancellable=True)
         async def donate(request: Request) -> None:
             coins.of(request).state -= 1
             await (coins.of(request).send if sends else request.node.call)(add, "pot", 1)

@@ -51,7 +51,7 @@ def lending(*, puts_back=False):
     async def is_out(request: Request) -> bool:
         return taken.of(request).state
 
-    @desk.on("borrow", once=True)
+    @desk.on("borrow", once=True, cancellable=True)
     async def borrow(request: Request) -> str:
         try:
             await request.node.call(set_out, "emma", is_out=True)

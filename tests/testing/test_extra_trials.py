@@ -260,7 +260,7 @@ def test_a_cancelled_call_with_once_is_repeated_under_its_id():
     app = Service("counter")
     counts = app.own_keys(int, durable=True)
 
-    @app.on("add", once=True)
+    @app.on("add", once=True, cancellable=True)
     async def add(request: Request) -> int:
         if request.key != "all":
             return await request.node.call(add, "all")

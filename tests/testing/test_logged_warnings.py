@@ -21,7 +21,7 @@ async def add(request: Request, coins: int) -> int:
     return wallets.of(request).state
 
 
-@app.on("pay", once=True)
+@app.on("pay", once=True, cancellable=True)
 async def pay(request: Request) -> None:
     wallets.of(request).state -= 1
     await request.node.call(add, "shop", 1)

@@ -27,7 +27,7 @@ def script():
     async def send(request: Request) -> None:
         pass
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request) -> None:
         await trio.sleep(0.01)
         with suppress(CallError), trio.move_on_after(2):

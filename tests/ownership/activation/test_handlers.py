@@ -100,7 +100,7 @@ async def test_a_deleted_key_starts_its_workflow_run_without_loading_a_new_state
     async def ship(run: WorkflowRun) -> str:
         return "shipped"
 
-    @app.on("check out", once=True)
+    @app.on("check out", once=True, cancellable=True)
     async def check_out(request: Request) -> None:
         await ship.start(request.own, "order")
         await request.own.delete()
@@ -170,7 +170,7 @@ async def test_a_key_with_a_reminder_does_not_expire_before_it(cluster):
     app = Service("counters")
     counters = app.own_keys(int, forget_after=3, replicas=0)
 
-    @app.on("add", once=True)
+    @app.on("add", once=True, cancellable=True)
     async def add(request: Request) -> int:
         await request.own.remind("ring", after=60)
         request.own.state += 1

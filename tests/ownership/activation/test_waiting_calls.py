@@ -158,7 +158,7 @@ async def test_a_deletion_costs_as_much_in_a_long_queue_as_in_a_short_one(cluste
     app = Service("sessions")
     app.own_keys(int, durable=True)
 
-    @app.on("end", once=True)
+    @app.on("end", once=True, cancellable=True)
     async def end(request: Request) -> None:
         request.own.state += 1
         await request.own.delete()

@@ -115,7 +115,7 @@ async def test_abandoned_call(cluster, caplog, name, then, is_logged):
     async def credit(request: Request) -> None:
         request.own.state += 1
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request) -> None:
         runs.append(await request.node.call(credit, "shop"))
         if then == "raises":

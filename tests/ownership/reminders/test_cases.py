@@ -17,7 +17,7 @@ class Alarms:
         self.keys = self.app.own_keys(int, **{"replicas": 0} | options)
         self.begun, self.times, self.ended = [], [], []
 
-        @self.app.on("plan", once=True)
+        @self.app.on("plan", once=True, cancellable=True)
         async def plan(request: Request, after: float = 1, name: str = "ring", ids: list[str] | None = None) -> None:
             for reminder_id in ids or [None]:
                 await request.own.remind(name, id=reminder_id, after=after)

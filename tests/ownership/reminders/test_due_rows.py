@@ -14,7 +14,7 @@ async def node_with_overdue_rows(cluster, count, **settings):
     app, done = Service("alarms"), []
     keys = app.own_keys(int, durable=True, reminders_at_once=1)
 
-    @app.on("plan", once=True)
+    @app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await request.own.remind("ring", after=1)
 

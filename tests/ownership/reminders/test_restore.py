@@ -24,7 +24,7 @@ async def ids_around_a_restore(cluster, next_round):
     app, ids = Service("accounts"), defaultdict(list)
     accounts = app.own_keys(int, durable=True)
 
-    @app.on("subscribe", once=True)
+    @app.on("subscribe", once=True, cancellable=True)
     async def subscribe(request: Request) -> None:
         await request.own.remind("charge", at=first)
 
@@ -95,7 +95,7 @@ async def test_reminders_that_one_attempt_sets_for_the_same_moment_have_differen
     accounts = app.own_keys(int, replicas=0)
     moment = datetime(2020, 1, 1, tzinfo=UTC)
 
-    @app.on("subscribe", once=True)
+    @app.on("subscribe", once=True, cancellable=True)
     async def subscribe(request: Request) -> None:
         await request.own.remind("charge", after=0)
 

@@ -35,7 +35,7 @@ async def test_a_handler_removes_the_last_item_and_deletes_its_key(cluster, by, 
     async def empty_later(request: Request, _reminder: Reminder) -> None:
         await empty(request)
 
-    empty_now = app.on("empty", once=once)(empty)
+    empty_now = app.on("empty", once=once, cancellable=once or None)(empty)
     [member] = await cluster.start(1, app, profile=QUICK, points=8)
     async with member.node.open(create_and_watch, "k") as exists:
         assert await exists.receive()

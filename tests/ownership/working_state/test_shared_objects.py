@@ -26,7 +26,7 @@ async def test_an_undo_under_a_follower_leaves_the_catalogue_alone(cluster, way)
     async def add(request: Request) -> None:
         carts.of(request).state.append(copy.deepcopy(tea) if has_copy else tea)
 
-    @app.on("order", once=True)
+    @app.on("order", once=True, cancellable=True)
     async def order(request: Request) -> None:
         carts.of(request).state.clear()
         await trio.sleep(2)

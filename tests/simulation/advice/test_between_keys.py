@@ -87,7 +87,7 @@ async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(clu
     wallets = program_of(PAGE, "# wallets.py")
     wallets.LIMIT = 10_000
 
-    @wallets.app.on("pay at once", once=True)
+    @wallets.app.on("pay at once", once=True, cancellable=True)
     async def pay(request: Request, to: str, coins: int) -> None:
         wallets.wallets.of(request).state.coins -= coins
         await request.node.call(wallets.credit, to, coins, request.key_text)
@@ -174,7 +174,7 @@ async def test_a_declined_card_is_reported_to_its_key_once(cluster):
 async def test_handlers_call_in_one_direction_and_an_outbox_answers_in_the_other(cluster, caplog):
     posts, read = posts_and_reader()
 
-    @posts.app.on("order", once=True)
+    @posts.app.on("order", once=True, cancellable=True)
     async def order(request: Request, text: str) -> None:
         await request.node.call(posts.post, "stock", text, [request.key_text])
 
@@ -243,7 +243,7 @@ async def test_a_renewal_is_paid_once_although_its_price_changes_before_the_retr
     mark = f"# a retry that {version}"
     wallets = program_of(PAGE, "# wallets.py", mark, current_price=current_price, send_receipt=send_receipt)
 
-    @wallets.app.on("set", once=True)
+    @wallets.app.on("set", once=True, cancellable=True)
     async def set_reminder(request: Request) -> None:
         await wallets.wallets.of(request).remind("renew", after=0)
 

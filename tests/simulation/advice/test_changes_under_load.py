@@ -300,7 +300,7 @@ async def test_an_erasure_cancels_and_deletes_the_child_runs_that_the_key_rememb
     async def remember(request: Request, run_id: str) -> None:
         shop.customers.of(request).state.orders.append(run_id)
 
-    @shop.shop.on("buy", once=True)
+    @shop.shop.on("buy", once=True, cancellable=True)
     async def buy(request: Request, order_id: str) -> None:
         shop.customers.of(request).state.orders.append(order_id)
         await shop.customers.of(request).remind("deliver", after=0, id=order_id, data="12 Elm Street")

@@ -38,7 +38,7 @@ def orders_of(kind, field, *, is_named=False, **options):
         await (named if is_named else request.node).call(receive, *reminder.data)
         await trio.sleep(0.5)  # so that faults come between the call and the end
 
-    @app.on("forward", once=True)
+    @app.on("forward", once=True, cancellable=True)
     async def forward(request: Request, to: str, text: str) -> None:
         named = request.node.repeated_as(keys.of(request).call_id, compare_fields=False)
         await named.call(receive, to, kind(**{field: text}))

@@ -31,7 +31,7 @@ async def test_tabs_pass_each_drink_on_to_the_poll_and_can_be_followed_and_liste
     poll = new_poll()
     tabs = program_of("guide/state.md", "# tabs.py")
 
-    @tabs.app.on("order", once=True)
+    @tabs.app.on("order", once=True, cancellable=True)
     async def order(request: Request, drink: str) -> None:
         tabs.tabs.of(request).state.drinks.append(drink)
         await tabs.tabs.of(request).remind("count", data=drink, after=0)
@@ -65,7 +65,7 @@ async def test_a_handler_that_awaits_needs_no_lock_and_may_call_in_one_direction
     poll, app = new_poll(), Service("guests")
     guests = app.own_keys(list[str], durable=True)
 
-    @app.on("note", once=True)
+    @app.on("note", once=True, cancellable=True)
     async def note(request: Request, texts: list[str]) -> list[str]:
         earlier = guests.of(request).state
         await request.node.call(poll.result, "drinks")

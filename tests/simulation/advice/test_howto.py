@@ -60,7 +60,7 @@ async def test_the_ids_of_handlers_charge_at_most_once_but_a_charge_outlasts_its
     app, provider = Service("till"), Provider(loses_replies=False)
     tills = app.own_keys(list[str], durable=True)
 
-    @app.on("buy", once=True)
+    @app.on("buy", once=True, cancellable=True)
     async def buy(request: Request, order: str) -> None:
         await provider.charge(tills.of(request).call_id, order)
         tills.of(request).state.append(order)
@@ -261,7 +261,7 @@ async def test_an_outbox_passes_the_middleware_only_with_a_token(cluster):
 
     shop, received = program_of("howto/guard-and-audit-calls.md", "# shop.py"), []
 
-    @shop.app.on("share", once=True)
+    @shop.app.on("share", once=True, cancellable=True)
     async def share(request: Request, item: str, *, token: str = "", user: str = "") -> None:
         await shop.baskets.of(request).remind("send", after=0, data=(user, item))
 

@@ -245,7 +245,7 @@ async def test_a_reminder_starts_a_run_with_its_write_and_a_handler_that_raises_
     shop = program_of(*SHOP)
     shop.orders.started_by(shop.balances)
 
-    @shop.wallets.on("order", once=True)
+    @shop.wallets.on("order", once=True, cancellable=True)
     async def order(request: Request, run_id: str) -> None:
         own = shop.balances.of(request)
         if request.key_text not in USERS[::6]:

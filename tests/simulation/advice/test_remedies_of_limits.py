@@ -31,7 +31,7 @@ async def test_a_debit_that_a_quiet_key_has_refused_is_tried_again_and_counts_on
             raise LookupError("no money yet")
         return False
 
-    @app.on("bill", once=True)
+    @app.on("bill", once=True, cancellable=True)
     async def bill(request: Request) -> None:
         await request.own.remind("collect", after=0)
 
@@ -138,7 +138,7 @@ async def test_a_sleep_that_ends_within_the_work_shows_that_it_overwrites_a_canc
     app = Service("jobs")
     jobs = app.own_keys(str, replicas=0)
 
-    @app.on("submit", once=True)
+    @app.on("submit", once=True, cancellable=True)
     async def submit(request: Request) -> None:
         await request.own.remind("work", after=5)
 

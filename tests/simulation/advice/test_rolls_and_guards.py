@@ -224,7 +224,7 @@ async def test_guests_who_take_turns_at_a_table_reach_only_their_own_tabs(cluste
             raise PermissionError
         return tab
 
-    @page.app.on("pay", once=True)
+    @page.app.on("pay", once=True, cancellable=True)
     async def pay(request: Request, guest: str) -> page.Tab:
         tab = checked(page.tabs.of(request).state, guest)
         await page.tabs.of(request).delete()

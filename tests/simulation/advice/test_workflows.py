@@ -56,7 +56,7 @@ async def test_a_run_that_starts_with_a_write_calls_that_key_and_charges_once(cl
     async def refill(run: WorkflowRun, customer: str) -> None:
         await run.step(charge, customer, run.id)
 
-    @shop.wallets.on("spend", once=True)
+    @shop.wallets.on("spend", once=True, cancellable=True)
     async def spend(request: Request, order: str) -> None:
         own = shop.balances.of(request)
         own.state -= 1

@@ -20,13 +20,13 @@ class Wallets:
         wallets = self.keys = app.own_keys(int, durable=True)
         tried = self.tried = set()
 
-        @app.on("add", once=True)
+        @app.on("add", once=True, cancellable=True)
         async def add(request: Request, coins: int, takes: float = 0) -> int:
             await trio.sleep(takes)
             wallets.of(request).state += coins
             return wallets.of(request).state
 
-        @app.on("pay", once=True)
+        @app.on("pay", once=True, cancellable=True)
         async def pay(request: Request, limit: float = math.inf) -> None:
             await request.node.call(add, "shop", 1)
             if request.key not in tried:
@@ -35,7 +35,7 @@ class Wallets:
                     await trio.sleep_forever()
             wallets.of(request).state -= 1
 
-        @app.on("forward", once=True)
+        @app.on("forward", once=True, cancellable=True)
         async def forward(request: Request) -> None:
             await request.node.call(pay, "ada")
 
@@ -109,7 +109,7 @@ async def test_a_call_that_swimring_repeats_is_not_logged(cluster, caplog, work,
     wallets = Wallets()
     flows = Workflows("flows")
 
-    @wallets.app.on("plan", once=True)
+    @wallets.app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await wallets.keys.of(request).remind("pay", after=0)
 

@@ -238,7 +238,7 @@ async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster
     (app, add, show), shipped = wallets(), []
     faults = [{"error": OSError(), "refused call": Unreachable("no carrier"), "cancellation": None}[end]]
 
-    @app.on("checkout", once=True)
+    @app.on("checkout", once=True, cancellable=True)
     async def checkout(request: Request) -> None:
         await request.node.call(add, "ada", 30)
         try:
@@ -262,7 +262,7 @@ async def test_a_named_call_keeps_its_error_only_if_it_has_undone_a_call(cluster
 async def test_a_named_call_has_undone_nothing_if_its_first_call_has_changed_nothing(cluster):
     (app, add, show), faults = wallets(), [OSError(), OSError()]
 
-    @app.on("checkout", once=True)
+    @app.on("checkout", once=True, cancellable=True)
     async def checkout(request: Request) -> None:
         await request.node.call(add, "ada", -30)  # ada has too little
         try:
@@ -315,7 +315,7 @@ async def test_a_named_handler_that_has_raised_may_make_other_calls(cluster, cap
     shop.own_keys(int, durable=True)
     deliveries = []
 
-    @shop.on("paid", once=True)
+    @shop.on("paid", once=True, cancellable=True)
     async def paid(request: Request) -> None:
         deliveries.append(len(deliveries) + 1)
         await request.node.call(add, "audit", deliveries[-1])

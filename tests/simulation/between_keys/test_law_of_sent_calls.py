@@ -69,7 +69,7 @@ class Relay:
             with pytest.raises(ConfigError):
                 await send(own, next(routes), size)
 
-        @app.on("begin", once=True)
+        @app.on("begin", once=True, cancellable=True)
         async def begin(request: Request, routes: list[str], load: str) -> None:
             own, each_route = ledgers.of(request), itertools.cycle(routes)
             if load == "at count":
@@ -86,7 +86,7 @@ class Relay:
                 for _ in range(count):
                     await send(own, next(each_route), size)
 
-        @app.on("take", once=True)
+        @app.on("take", once=True, cancellable=True)
         async def take(request: Request, sender: str, number: int, route: str, load: bytes) -> bytes:
             if self.is_failing:
                 raise ValueError("\N{HOURGLASS}" * error_size)

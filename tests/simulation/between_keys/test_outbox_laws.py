@@ -90,7 +90,7 @@ class Friends:
         async def relay(request: Request, to: str, text: str, sender: str) -> None:
             await request.node.repeated_as(f"{text} for {to}").call(receive, to, text, sender)
 
-        @app.on("receive", once=True)
+        @app.on("receive", once=True, cancellable=True)
         async def receive(request: Request, text: str, sender: str) -> None:
             own = users.of(request)
             own.state.inbox.append(text)
@@ -100,7 +100,7 @@ class Friends:
                 await own.remind("deliver", data=Letter(f"{text} {request.key}", [sender]), after=0)
             self.arrived[request.key, text] = trio.current_time()
 
-        @app.on("stumble", once=True)
+        @app.on("stumble", once=True, cancellable=True)
         async def stumble(request: Request) -> None:
             users.of(request).state.is_half_done = True
             await trio.sleep(0.05)

@@ -100,7 +100,7 @@ class Orders:
         packers = app.own_keys(int, durable=True)
         flows = Workflows("flows", errors=[Refused])
 
-        @app.on("pack", once=True)
+        @app.on("pack", once=True, cancellable=True)
         async def pack(request: Request) -> None:
             if place == "reminder":
                 await packers.of(request).remind("pack", after=0)

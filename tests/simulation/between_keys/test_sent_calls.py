@@ -31,7 +31,7 @@ class Post:
         self.failing, self.hanging, self.begun, self.reminded = set(), set(), [], []
         self.ignored = set()
 
-        @walls.on("add", once=True)
+        @walls.on("add", once=True, cancellable=True)
         async def add(request: Request, value: int) -> None:
             self.begun.append(request.key)
             if self.hanging & {request.key, value}:
@@ -210,7 +210,7 @@ async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_rem
         await post.senders.of(request).send(post.add, "bob", 1)
         await post.senders.of(request).remind("ring", after=600)
 
-    @post.app.on("ask", once=True)
+    @post.app.on("ask", once=True, cancellable=True)
     async def ask(request: Request) -> None:
         await post.senders.of(request).send(answer, "ada")
 
@@ -404,7 +404,7 @@ async def test_a_call_that_a_receiver_in_memory_has_forgotten_leaves_its_line(cl
     post, walls = Post(), Service("memory")
     entries = walls.own_keys(list[int], replicas=0)
 
-    @walls.on("add", once=True)
+    @walls.on("add", once=True, cancellable=True)
     async def add(request: Request, value: int) -> list[int]:
         await trio.sleep(1)
         entries.of(request).state.append(value)
@@ -433,7 +433,7 @@ class Busy:
         entries = app.own_keys(list[int], replicas=1)
         self.hanging, self.failing = set(), set()
 
-        @app.on("add", once=True)
+        @app.on("add", once=True, cancellable=True)
         async def add(request: Request, value: int) -> None:
             if value in self.hanging:
                 await trio.sleep_forever()
@@ -502,7 +502,7 @@ async def test_a_backlog_for_a_slow_receiver_in_memory_arrives_after_its_sender_
     post, app = Post(), Service("slow")
     entries = app.own_keys(list[int], replicas=1)
 
-    @app.on("add", once=True)
+    @app.on("add", once=True, cancellable=True)
     async def add(request: Request, value: int) -> list[int]:
         await trio.sleep(10)
         entries.of(request).state.append(value)
@@ -608,7 +608,7 @@ async def test_a_test_that_waits_in_vain_names_the_call(cluster):
 def indexed_pages():
     store, indexed = KeyValue("pages", str, durable=True), []
 
-    @store.on("write", once=True)
+    @store.on("write", once=True, cancellable=True)
     async def write(request: Request, texts: list[str]) -> None:
         await store.of(request).put("text")
         for text in texts:

@@ -172,7 +172,7 @@ async def test_it_has_the_budget_of_a_move_unless_it_may_wait_for_that_move(clus
         keys.of(request).state += count
         return keys.of(request).state
 
-    @mail.on("deliver", once=True)
+    @mail.on("deliver", once=True, cancellable=True)
     async def deliver(request: Request) -> None:
         await trio.sleep(4)
 
@@ -240,7 +240,7 @@ async def test_a_sale_waits_while_a_reminder_empties_the_till(cluster):
         await request.node.call(deposit, "bank", tills.of(request).state)
         tills.of(request).state = 0
 
-    @app.on("deposit", once=True)
+    @app.on("deposit", once=True, cancellable=True)
     async def deposit(request: Request, cents: int) -> int:
         await trio.sleep(3)
         tills.of(request).state += cents
@@ -268,7 +268,7 @@ async def test_a_reminder_has_its_turn_before_it_reads_its_state(cluster):
         await request.node.call(free, "seat")
         holds.of(request).state = "expired"
 
-    @app.on("free", once=True)
+    @app.on("free", once=True, cancellable=True)
     async def free(request: Request) -> None:
         await trio.sleep(3)
 

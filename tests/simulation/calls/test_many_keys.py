@@ -17,7 +17,7 @@ def test_each_key_has_its_outcome_while_nodes_crash_drain_and_join(seed: int) ->
     app = Service("s")
     counts = app.own_keys(int, replicas=2)
 
-    @app.on("add", once=True)
+    @app.on("add", once=True, cancellable=True)
     async def add(request: Request, by: int) -> int:
         await trio.sleep(0.2)
         if request.key == "k7":

@@ -397,7 +397,7 @@ async def many_keys(prometheus, tasks, *, keys):
 async def late_reminders(prometheus, tasks, *, keys, durable=False):
     carts = Carts(durable=durable, reminders_at_once=1)
 
-    @carts.app.on("plan", once=True)
+    @carts.app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 
@@ -461,7 +461,7 @@ async def small_zone(prometheus, tasks, *, lone_memory):
 async def paused_work(prometheus, tasks, *, minutes):
     carts = Carts(durable=True)
 
-    @carts.app.on("plan", once=True)
+    @carts.app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 
@@ -490,7 +490,7 @@ async def long_turn(prometheus, tasks, *, minutes):
 async def deadly_reminder(prometheus, tasks):
     carts = Carts(durable=True)
 
-    @carts.app.on("plan", once=True)
+    @carts.app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await carts.keys.of(request).remind("expire", after=1)
 

@@ -34,7 +34,7 @@ class Program:
             before, request.own.state = request.own.state, number
             return before
 
-        @app.on("remove", once=True)
+        @app.on("remove", once=True, cancellable=True)
         async def remove(request: Request) -> None:
             await request.own.delete()
 

@@ -28,7 +28,7 @@ class Program:
         def own(request):
             return (others if others.has(request.key) else sessions).of(request)
 
-        @app.on("sign_in", once=True)
+        @app.on("sign_in", once=True, cancellable=True)
         async def sign_in(request: Request, remind_in: int) -> None:
             own(request).state = Session("ada")
             if remind_in:

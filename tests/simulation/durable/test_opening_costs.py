@@ -21,7 +21,7 @@ class Alarms:
         self.runs = []
         keys = self.app.own_keys(int, durable=True, **options)
 
-        @self.app.on("plan", once=True)
+        @self.app.on("plan", once=True, cancellable=True)
         async def plan(request: Request, name: str, at: float) -> None:
             await request.own.remind(name, after=at - trio.current_time())
 

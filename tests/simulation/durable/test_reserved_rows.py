@@ -72,7 +72,7 @@ def ticker(*, again: float, work: float):
         finally:
             times[1] = trio.current_time()
 
-    @app.on("start", once=True)
+    @app.on("start", once=True, cancellable=True)
     async def start(request: Request) -> None:
         await request.own.remind("tick", after=0)
 
@@ -168,7 +168,7 @@ async def test_ends_attempt_saves_a_commit_but_only_the_running_reminder_gives_u
         await request.own.remind(name, after=3600, ends_attempt=True)
         due_in.append(cluster.database.rows["ticker", b"k"].due_in)
 
-    @app.on("start", once=True)
+    @app.on("start", once=True, cancellable=True)
     async def start(request: Request) -> None:
         await request.own.remind("tick", after=0)
 

@@ -63,7 +63,7 @@ async def test_a_returned_node_runs_the_reminder_that_another_owner_has_set(clus
     orders = app.own_keys(int, durable=True)
     late = []
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request, *, reminds: bool) -> None:
         request.own.state += 1
         if reminds:

@@ -163,7 +163,7 @@ def test_a_call_that_takes_effect_once_does_so_after_refusals():
     work = Work(at_once=1, queue_for=0.01)
     counts = work.service.own_keys(int, replicas=0)
 
-    @work.service.on("add", once=True)
+    @work.service.on("add", once=True, cancellable=True)
     async def add(request: Request) -> int:
         await trio.sleep(0.05)
         counts.of(request).state += 1

@@ -22,7 +22,7 @@ async def change(request: Request) -> int:
     return counters.of(request).state
 
 
-@app.on("write", once=True)
+@app.on("write", once=True, cancellable=True)
 async def write(request: Request) -> int:
     return await change(request)
 

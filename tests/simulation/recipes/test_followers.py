@@ -118,7 +118,7 @@ async def test_a_watch_ends_with_the_stored_value(cluster, seed, follower, write
         await store.of(request).put(2)
         await trio.sleep(60)
 
-    @store.on("recreate", once=True)
+    @store.on("recreate", once=True, cancellable=True)
     async def recreate(request: Request) -> None:
         await store.of(request).delete()
         await trio.sleep(2 * HOP)

@@ -20,7 +20,7 @@ async def keys_of(store, node):
 async def test_a_look_at_a_missing_key_creates_none_and_its_answer_is_remembered(cluster, durable):
     store, tags = KeyValue("kv", int, durable=durable), Sets("tags", int, durable=durable)
 
-    @store.on("look", once=True)
+    @store.on("look", once=True, cancellable=True)
     async def look(request: Request, *, reminds: bool = False) -> bool:
         if reminds:
             await store.slots.of(request).remind("fill", after=1)
@@ -126,7 +126,7 @@ async def test_a_requested_run_is_dropped(cluster):
     async def welcome(run: WorkflowRun, name: str) -> None:
         sent.append(name)
 
-    @app.on("join", once=True)
+    @app.on("join", once=True, cancellable=True)
     async def join(request: Request) -> None:
         await welcome.start(users.of(request), request.key_text, request.key_text)
 

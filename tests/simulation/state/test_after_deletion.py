@@ -121,7 +121,7 @@ class Accounts:
         self.app = Service("accounts")
         self.keys = self.app.own_keys(int, initial=self.load, **{"replicas": 0} | options)
 
-        @self.app.on("close", once=True)
+        @self.app.on("close", once=True, cancellable=True)
         async def close(request: Request) -> int:
             await trio.sleep(1)
             del self.table[request.key]

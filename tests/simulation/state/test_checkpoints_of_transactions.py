@@ -21,7 +21,7 @@ class Logins:
         self.keys = self.app.own_keys(Login, durable=True)
         self.attempts = self.keys.records("attempts", str)
 
-        @self.app.on("act", once=True, **options)
+        @self.app.on("act", once=True, cancellable=True, **options)
         async def act(request: Request, steps: str) -> None:
             await self.take(request, steps)
 

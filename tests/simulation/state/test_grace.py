@@ -27,7 +27,7 @@ class Shop:
             await trio.sleep(seconds if self.charges == 1 else 0)
             orders.of(request).state += 1
 
-        @app.on("buy", once=True)
+        @app.on("buy", once=True, cancellable=True)
         async def buy(request: Request) -> None:
             await charge(request)
 

@@ -339,7 +339,7 @@ async def test_a_due_reminder_of_a_cancelled_write_is_stored_when_its_key_is_idl
     async def due(request: Request, reminder: Reminder) -> None:
         bank.runs["due"] += 1
 
-    @bank.app.on("plan", once=True)
+    @bank.app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> None:
         await bank.accounts.of(request).remind("due", after=0)
 

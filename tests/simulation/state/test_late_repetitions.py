@@ -160,7 +160,7 @@ async def test_an_error_that_passes_is_not_the_answer_for_ever(cluster, durable,
 async def test_the_calls_of_a_called_handler_count_once_and_its_failed_ones_are_tried_again(cluster):
     shop = Shop()
 
-    @shop.wallets.on("split", once=True)
+    @shop.wallets.on("split", once=True, cancellable=True)
     async def split(request: Request) -> None:
         await request.node.call(shop.debit, "ada", -30)
         await request.node.call(shop.debit, "bob", 70)

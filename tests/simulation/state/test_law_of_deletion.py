@@ -125,7 +125,7 @@ class Bank:
         own.state.cents += cents
 
     def declare_helpers(self):
-        @self.app.on("fill", once=True)
+        @self.app.on("fill", once=True, cancellable=True)
         async def fill(request: Request, steps: list[str]) -> None:
             self.add(request, 100)
             if self.durable:
@@ -134,7 +134,7 @@ class Bank:
             if "reminder" in self.kind:
                 await request.own.remind("act", data=steps, after=0.1)
 
-        @self.app.on("deposit", once=True)
+        @self.app.on("deposit", once=True, cancellable=True)
         async def deposit(request: Request) -> None:
             await trio.sleep(0.2)
             self.add(request, 1000)
@@ -149,7 +149,7 @@ class Bank:
         async def ring(request: Request, reminder: Reminder) -> None:
             self.rung[request.key].add(reminder.id)
 
-        @self.app.on("give_up", once=True)
+        @self.app.on("give_up", once=True, cancellable=True)
         async def give_up(request: Request) -> None:
             await request.own.forget_reminder("act")
 

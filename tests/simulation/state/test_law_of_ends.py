@@ -117,7 +117,7 @@ class Program:
         for kind in REMINDERS:
             keys.on_reminder(kind.split()[0], once=kind in TRANSACTIONS)(act_or_wait)
 
-        @app.on("prepare", once=True)
+        @app.on("prepare", once=True, cancellable=True)
         async def prepare(request: Request) -> None:
             await self.take_effect(request, "change")
             if durable:
@@ -129,7 +129,7 @@ class Program:
                 return keys.of(request).view.changes
             return len(await self.lines.of(request).page()) if durable else 0
 
-        @app.on("once", once=True)
+        @app.on("once", once=True, cancellable=True)
         async def once(request: Request) -> None:
             await self.act(request)
 

@@ -31,7 +31,7 @@ async def test_a_reminder_whose_handler_only_other_keys_have_holds_up_no_other(c
     trials.on_reminder("nudge", once=False)(note)
     accounts.on_reminder("charge", once=False)(note)
 
-    @app.on("subscribe", once=True)
+    @app.on("subscribe", once=True, cancellable=True)
     async def subscribe(request: Request) -> None:
         await request.own.remind("nudge", after=1)
         await request.own.remind("charge", after=2)
@@ -66,7 +66,7 @@ class Bank:
         async def ring(request: Request, reminder: Reminder) -> None:
             self.rung.append(request.key)
 
-        @self.app.on("open", once=True)
+        @self.app.on("open", once=True, cancellable=True)
         async def open_accounts(request: Request, watches: int) -> None:
             request.own.state = {"ada": 10, "bob": 0, "fees": 0}
             for number in range(watches):
@@ -170,7 +170,7 @@ class Shows:
         async def release(request: Request, reminder: Reminder) -> None:
             pass
 
-        @self.app.on("hold", once=True)
+        @self.app.on("hold", once=True, cancellable=True)
         async def hold(request: Request, first: int, end: int) -> int:
             for seat in range(first, end):
                 await request.own.remind("release", id=seat, after=3600)

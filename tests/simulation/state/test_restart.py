@@ -33,13 +33,13 @@ class Shop:
             wallets.of(request).state += cents
             return wallets.of(request).state
 
-        @app.on("add", once=True)
+        @app.on("add", once=True, cancellable=True)
         async def add(request: Request, takes: float = 0) -> int:
             await trio.sleep(takes)
             keys.of(request).state += 1
             return keys.of(request).state
 
-        @app.on("hang", once=True)
+        @app.on("hang", once=True, cancellable=True)
         async def hang(request: Request, shielded_for: float = 0) -> None:
             self.hung.append(request.key)
             keys.of(request).state += 100
@@ -303,7 +303,7 @@ def test_the_requested_run_of_a_deleted_key_is_dropped_after_its_workflow_was_re
     @letters.workflow("farewell")
     async def farewell(run: WorkflowRun) -> None: ...
 
-    @first.app.on("leave", once=True)
+    @first.app.on("leave", once=True, cancellable=True)
     async def leave(request: Request) -> None:
         await farewell.start(first.keys.of(request), "ada")
         await first.keys.of(request).delete()

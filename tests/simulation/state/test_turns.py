@@ -132,7 +132,7 @@ async def test_the_refusal_of_a_cycle_names_its_keys(cluster) -> None:
     app = Service("wallets")
     wallets = app.own_keys(int, replicas=0)
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request, others: list[str]) -> None:
         wallets.of(request).state += 1
         await request.node.call(pay, others[0], others[1:])

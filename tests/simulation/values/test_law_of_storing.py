@@ -199,7 +199,7 @@ class Trip:
         async def later(request: Request, reminder: Reminder[kind]) -> None:
             self.judge("reminder", reminder.data)
 
-        @self.app.on("receive", once=True)
+        @self.app.on("receive", once=True, cancellable=True)
         async def receive(request: Request, sent: kind) -> None:
             if not self.is_new_node:
                 await trio.sleep_forever()

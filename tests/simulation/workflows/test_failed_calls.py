@@ -21,7 +21,7 @@ class Tickets:
         self.flows = Workflows("flows", errors=[TooPoor])
         self.services = wallets, app, self.flows
 
-        @app.on("issue", once=True)
+        @app.on("issue", once=True, cancellable=True)
         async def issue(request: Request) -> int:
             self.issued.append(request.key_text)
             await request.node.call(self.add, "fees", 1)

@@ -97,7 +97,7 @@ async def test_runs_that_a_run_starts_after_the_backup_keep_their_step_ids(clust
     desk = Service("desk")
     desk.own_keys(int, durable=True)
 
-    @desk.on("bill", once=True)
+    @desk.on("bill", once=True, cancellable=True)
     async def bill(request: Request) -> None:
         await pay.start(request.node, "by a handler")
 
@@ -135,7 +135,7 @@ async def test_runs_that_keys_and_reminders_in_the_backup_start_keep_their_step_
     carts = shop.own_keys(int, durable=True)
     payments.flows.started_by(carts)
 
-    @shop.on("order", once=True)
+    @shop.on("order", once=True, cancellable=True)
     async def order(request: Request) -> None:
         await payments.pay.start(carts.of(request), f"order of {request.key}", {"tea", "milk"})
         await carts.of(request).remind("fee", after=1)

@@ -273,7 +273,7 @@ async def test_a_start_by_a_handler_is_atomic_with_its_write(cluster):
     async def ship(run: WorkflowRun, items: int) -> int:
         return items
 
-    @carts.on("check_out", once=True)
+    @carts.on("check_out", once=True, cancellable=True)
     async def check_out(request: Request, items: int) -> None:
         await ship.start(states.of(request), f"ship {items}", items)
         if items < 0:

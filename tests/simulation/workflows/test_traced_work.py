@@ -34,7 +34,7 @@ async def send(request: Request, reminder: Reminder[int]) -> None:
     await request.node.call(post, f"key {reminder.data}", reminder.data)
 
 
-@app.on("renew", once=True)
+@app.on("renew", once=True, cancellable=True)
 async def renew(request: Request, rounds: int) -> None:
     if rounds:
         await month.start(carts.of(request), f"month {rounds}", rounds)
@@ -45,7 +45,7 @@ async def month(run: WorkflowRun, rounds: int) -> None:
     await run.call(renew, "bob", rounds - 1)
 
 
-@app.on("checkout", once=True)
+@app.on("checkout", once=True, cancellable=True)
 async def checkout(request: Request, runs: int, note: str) -> None:
     for number in range(runs):
         await purchase.start(carts.of(request), f"o{number}", note)

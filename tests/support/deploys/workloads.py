@@ -177,7 +177,7 @@ class Reminders(Lists):
     def declare(self, _options):
         self.rung = defaultdict(Arrivals)
 
-        @self.app.on("remind", once=True)
+        @self.app.on("remind", once=True, cancellable=True)
         async def remind(request: Request, number: int) -> None:
             await request.own.remind("ring", id=str(number), data=number, after=3)
 

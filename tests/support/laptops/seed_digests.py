@@ -16,7 +16,7 @@ app = Service("shares")
 totals = app.own_keys(int, durable=True)
 
 
-@app.on("share", once=True)
+@app.on("share", once=True, cancellable=True)
 async def share(request: Request, parts: int) -> None:
     await trio.to_thread.run_sync(int)
     totals.of(request).state += 12 // parts

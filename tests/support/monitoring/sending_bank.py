@@ -27,7 +27,7 @@ class Bank:
                 await wallets.of(request).send(credit, to, coins, purpose=purpose)
 
         @app.internal
-        @app.on("credit", once=True)
+        @app.on("credit", once=True, cancellable=True)
         async def credit(request: Request, coins: int, purpose: str) -> None:
             if self.trouble == "hang":
                 await trio.sleep_forever()

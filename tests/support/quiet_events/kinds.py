@@ -140,7 +140,7 @@ def keyed_kinds(service, **options):
     """Return a call with ``once=True`` and a series of casts, to keys with state."""
     counters = service.own_keys(int, **{"replicas": 0} | options)
 
-    @service.on("add", once=True)
+    @service.on("add", once=True, cancellable=True)
     async def add(request: Request, number: int) -> int:
         await trio.sleep(USES.get()[number].read_takes)
         counters.of(request).state += 1

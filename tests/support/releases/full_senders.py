@@ -16,7 +16,7 @@ def own_of(request):
     return (ROWS if request.key_text.startswith("row/") else COPIES).of(request)
 
 
-@app.on("fill", once=True)
+@app.on("fill", once=True, cancellable=True)
 async def fill(request: Request, size: int) -> None:
     with suppress(ConfigError):
         while True:
@@ -28,12 +28,12 @@ async def pay_bank(request, size):
     own_of(request).state -= 1
 
 
-@app.on("ask", once=True)
+@app.on("ask", once=True, cancellable=True)
 async def ask(request: Request, full: str, size: int) -> None:
     await own_of(request).send(answer, full, size, request.key_text)
 
 
-@app.on("answer", once=True)
+@app.on("answer", once=True, cancellable=True)
 async def answer(request: Request, size: int, asker: str) -> None:
     """Pay once more, which needs the reserve, and report whether that was possible."""
     try:

@@ -53,7 +53,7 @@ async def move(node, name, *, fails=False):
     await node.call(add, f"payee of {name}", payment(100))
 
 
-@shop.on("move", once=True)
+@shop.on("move", once=True, cancellable=True)
 async def move_here(request: Request, payment: Payment) -> None:
     await move(request.node, request.key)
 

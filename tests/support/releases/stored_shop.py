@@ -272,7 +272,7 @@ if RELEASE >= 4:
     async def notes(request: Request) -> list[tuple[int, str]]:
         return [(record.id, record.value) for record in await history.of(request).page(limit=10)]
 
-    @bank.on("leave", once=True)
+    @bank.on("leave", once=True, cancellable=True)
     async def leave(request: Request) -> None:
         await fee.start(accounts.of(request), "closing fee", 5)
         await accounts.of(request).delete()
@@ -428,7 +428,7 @@ if RELEASE >= 16:
     async def show_sender(request: Request) -> list[str]:
         return senders.of(request).state
 
-    @post.on("charge", once=True)
+    @post.on("charge", once=True, cancellable=True)
     async def charge(request: Request) -> None:
         """A handler has no notes, so only the link at the till shows that the place is taken."""
         await request.node.call(enter, "receipts", 400 if IS_WRITING else 410)

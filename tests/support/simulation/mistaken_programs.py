@@ -351,7 +351,7 @@ class InTransaction(InWaitingHandler):
     def declare(self):
         super().declare()
 
-        @self.app.on("transact", once=True)
+        @self.app.on("transact", once=True, cancellable=True)
         async def transact(request: Request) -> Any:
             self.keys.of(request).state += 1
             return await self.handle(request)

@@ -28,7 +28,7 @@ wallets = app.own_keys(Wallet, durable=True, find_by=["orders"])
 history = wallets.records("history", str)
 
 
-@app.on("order", once=True)
+@app.on("order", once=True, cancellable=True)
 async def order(request: Request, name: str, *, is_insured: bool = False) -> None:
     own = wallets.of(request)
     own.state.orders += 1

@@ -76,7 +76,7 @@ class Chats:
         self.watch = app.on("watch", idempotent=True, shared=True)(watch)
         self._runs = {
             "turn": app.on("run")(run),
-            "once": app.on("run_once", once=True)(run),
+            "once": app.on("run_once", once=True, cancellable=True)(run),
             "pure": app.on("run_pure", once=True, pure=True)(run),
             "shared": app.on("run_shared", shared=True)(run),
         }

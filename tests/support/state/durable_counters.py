@@ -75,7 +75,7 @@ class DurableCounters:
         self.add_and_hang = app.on("add_and_hang")(add_and_hang)
         self.read = app.on("read", idempotent=True)(read)
         self.peek = app.on("peek", idempotent=True, confirmed=False)(read)
-        self.delete = app.on("delete", once=True)(delete)
+        self.delete = app.on("delete", once=True, cancellable=True)(delete)
         self.watch = app.on("watch", idempotent=True)(watch)
         self.remind = app.on("remind", once=True)(remind)
 

@@ -138,7 +138,7 @@ class Game:
             "visit": app.on("visit")(visit),
             "look": app.on("look", shared=True)(visit),
             "run": app.on("run")(run),
-            "transact": app.on("transact", once=True)(run),
+            "transact": app.on("transact", once=True, cancellable=True)(run),
             "stay": app.on("stay", shared=True)(stay),
             "poll": app.on("poll", shared=True)(run),
             "stream": app.on("stream")(stream),

@@ -47,7 +47,7 @@ class Shop:
         async def close(request: Request) -> None:
             await spent.of(request).delete()
 
-        @orders.on("place", once=True)
+        @orders.on("place", once=True, cancellable=True)
         async def place(request: Request) -> None:
             await self.progress.of(request).remind("pay", after=0)
 

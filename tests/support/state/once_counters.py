@@ -67,7 +67,7 @@ class OnceCounters:
         self._register(work=work, one_at_a_time=one_at_a_time, pure=pure)
 
     def _register(self, *, work: float, one_at_a_time: bool, pure: bool) -> None:
-        @self.service.on("add", once=True, pure=pure)
+        @self.service.on("add", once=True, cancellable=True, pure=pure)
         async def add(request: Request, token: int, refuse: bool = False) -> int:
             if work or not pure:
                 await trio.sleep(work)

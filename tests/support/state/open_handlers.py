@@ -39,7 +39,7 @@ async def write(channel: Channel[str, int]) -> None:
         await channel.send(len(own.state))
 
 
-@app.on("ship", once=True)
+@app.on("ship", once=True, cancellable=True)
 async def ship(request: Request, carrier: str) -> None:
     """Ship an order unless it is shipped. The file ``carrier`` stands for an outside system."""
     own = lists.of(request)

@@ -21,7 +21,7 @@ def declare(kind=Order, **options):
     app = Service("orders")
     orders = app.own_keys(kind, replicas=1, **options)
 
-    @app.on("add", once=True)
+    @app.on("add", once=True, cancellable=True)
     async def add(request: Request, item: str, *, takes: float = 0, cancel_after: float | None = None) -> list[str]:
         own = orders.of(request)
         await trio.sleep(takes)

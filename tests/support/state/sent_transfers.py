@@ -25,7 +25,7 @@ app = Service("wallets")
 wallets = app.own_keys(Wallet, durable=True, sends=True)
 
 
-@app.on("pay", once=True)
+@app.on("pay", once=True, cancellable=True)
 async def pay(request: Request, transfers: list[tuple[str, int]], closes: bool) -> None:
     own = wallets.of(request)
     wallet = own.state

@@ -61,7 +61,7 @@ async def test_a_swallowed_error(cluster, mended):
     async def grant(request):
         await request.node.repeated_as(str(request.key)).call(miles.change, "ada", 500)
 
-    @app.on("land", once=True)
+    @app.on("land", once=True, cancellable=True)
     async def land(request: Request) -> None:
         try:
             await grant(request)
@@ -167,7 +167,7 @@ async def test_a_reminder_that_gives_up_after_its_effect(cluster, mended):
     courses = Bookings("courses")
     app = Tally("applications")
 
-    @app.on("apply", once=True)
+    @app.on("apply", once=True, cancellable=True)
     async def apply(request: Request) -> None:
         await app.numbers.of(request).remind("enrol", after=0.2)
 
@@ -192,7 +192,7 @@ async def test_a_lost_cast(cluster, mended):
     pagers = Tally("pagers")
     app = Tally("alarms")
 
-    @app.on("raise", once=True)
+    @app.on("raise", once=True, cancellable=True)
     async def raise_alarm(request: Request) -> None:
         await app.numbers.of(request).remind("page", after=0.3)
 
@@ -292,7 +292,7 @@ async def test_a_double_click(cluster, mended):
 async def test_keys_that_wait_for_each_other(cluster, mended):
     app = Tally("friends")
 
-    @app.on("greet", once=True)
+    @app.on("greet", once=True, cancellable=True)
     async def greet(request: Request, friend: str) -> None:
         own = app.numbers.of(request)
         own.state += 1

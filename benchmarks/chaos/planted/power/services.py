@@ -25,7 +25,7 @@ async def charge_before_commit(cluster, *, mended):
     accounts = app.own_keys(int, durable=True)
     charges = {}
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request, order: int) -> None:
         await outside(charges.setdefault, order if mended else uuid.uuid4(), order)
         accounts.of(request).state += 1
@@ -136,7 +136,7 @@ async def lost_reply(cluster, *, mended):
         await trio.sleep(0.01)
         charges.add(order)
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=True)
     async def pay(request: Request, order: int) -> str:
         try:
             await ask("bank", order)

@@ -56,7 +56,7 @@ async def test_best_effort(cluster, checked):
     counts = Tally("counts")
     app = Tally("videos")
 
-    @app.on("play", once=True)
+    @app.on("play", once=True, cancellable=True)
     async def play(request: Request) -> str:
         with suppress(CallError):
             await request.node.call(counts.change, "notification", 1)
@@ -108,7 +108,7 @@ async def test_a_saga(cluster, museum):
     places = Bookings("places")
     app = Tally("tours")
 
-    @app.on("plan", once=True)
+    @app.on("plan", once=True, cancellable=True)
     async def plan(request: Request) -> bool:
         with suppress(CallError):
             await request.node.call(places.book, "bus", request.key)
@@ -181,7 +181,7 @@ async def test_a_pending_answer(cluster):
     seats = Bookings("seats")
     app = Tally("tickets")
 
-    @app.on("buy", once=True)
+    @app.on("buy", once=True, cancellable=True)
     async def buy(request: Request) -> str:
         with suppress(CallError, trio.TooSlowError):
             await request.node.within(2).call(seats.book, "stalls", request.key)
@@ -203,7 +203,7 @@ async def test_a_test_that_polls(cluster):
     trays = Tally("trays")
     app = Tally("printers")
 
-    @app.on("submit", once=True)
+    @app.on("submit", once=True, cancellable=True)
     async def submit(request: Request, pages: int) -> None:
         await app.numbers.of(request).remind("print", data=pages, after=0)
 
@@ -227,7 +227,7 @@ async def test_an_idempotency_key(cluster):
     app = Tally("invoices")
     posted = {}
 
-    @app.on("post", once=True)
+    @app.on("post", once=True, cancellable=True)
     async def post(request: Request) -> None:
         app.numbers.of(request).state = await outside(posted.setdefault, request.key, 80)
 
@@ -276,7 +276,7 @@ async def test_an_expiry(cluster, checked):
     codes = Tally("codes")
     app = Service("doors")
 
-    @codes.on("issue", once=True)
+    @codes.on("issue", once=True, cancellable=True)
     async def issue(request: Request) -> None:
         codes.numbers.of(request).state = 1234
         await codes.numbers.of(request).remind("expire", after=6)
@@ -380,7 +380,7 @@ async def test_a_read_of_a_half_done_move(cluster):
     shelves = Tally("shelves")
     app = Tally("stores")
 
-    @app.on("move", once=True)
+    @app.on("move", once=True, cancellable=True)
     async def move(request: Request) -> None:
         for shelf, change in ("back", -4), ("front", 4):
             await request.node.call(shelves.change, shelf, change)

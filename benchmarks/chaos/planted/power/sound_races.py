@@ -43,7 +43,7 @@ async def test_a_second_run_that_may_win(cluster):
 async def test_a_follower_that_sees_either_state(cluster):
     app = Tally("downloads")
 
-    @app.on("begin", once=True)
+    @app.on("begin", once=True, cancellable=True)
     async def begin(request: Request) -> None:
         await app.numbers.of(request).remind("fetch", after=0.1)
 
