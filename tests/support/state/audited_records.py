@@ -104,7 +104,7 @@ class AuditedRecords:
             app.on("pure", once=True, pure=True)(append),
             app.on("plain")(append),
         ]
-        self.fail, self.outgrow = app.on("fail", once=True)(fail), app.on("outgrow")(outgrow)
+        self.fail, self.outgrow = app.on("fail", once=True, cancellable=True)(fail), app.on("outgrow")(outgrow)
         self.hang, self.note = app.on("hang")(hang), app.on("note")(note)
         self.delete, self.read = app.on("delete", once=True)(delete), app.on("read", idempotent=True)(read)
         self.peek = app.on("peek", idempotent=True, shared=True)(peek)

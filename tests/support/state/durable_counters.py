@@ -77,7 +77,7 @@ class DurableCounters:
         self.peek = app.on("peek", idempotent=True, confirmed=False)(read)
         self.delete = app.on("delete", once=True, cancellable=True)(delete)
         self.watch = app.on("watch", idempotent=True)(watch)
-        self.remind = app.on("remind", once=True)(remind)
+        self.remind = app.on("remind", once=True, cancellable=True)(remind)
 
         async def run_job(request: Request, reminder: Reminder) -> None:
             run = Run(request.key, reminder.attempt, trio.current_time())
