@@ -6,6 +6,7 @@ import ast
 import re
 import subprocess
 import sys
+import tomllib
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -52,6 +53,17 @@ def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
 
 def test_the_protocol_is_the_minor_number_of_the_release() -> None:
     assert __version__.split(".")[:2] == ["0", str(PROTOCOL)]
+
+
+def test_only_listed_files_take_annotations_apart() -> None:
+    """Ruff's TID253 sees only the imports. The list of files is the same."""
+    ignores = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["ruff"]["lint"]["per-file-ignores"]
+    patterns = [pattern for pattern, rules in ignores.items() if "TID253" in rules]
+    listed = re.compile("|".join(patterns).translate(str.maketrans("{,}", "(|)", "!*")))
+    reads = re.compile(r"\b(get_args|get_type_hints|get_annotations|__annotations__)\b")
+    readers = [relative(path) for path in MODULES if reads.search(path.read_text())]
+    assert "swimring/codec/values/hints.py" in readers
+    assert [name for name in readers if not listed.fullmatch(name)] == []
 
 
 def test_folders_of_tests_hold_only_tests_and_programs() -> None:
