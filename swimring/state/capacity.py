@@ -24,8 +24,6 @@ from .copies import MAX_STATE_BYTES
 from .reminders import EXPIRY, MAX_REMINDERS, MAX_REMINDERS_WITH_RESERVE, for_handlers, size_of_reminders
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from .reminders import Reminders
 
 MAX_BYTES_WITH_RESERVE: Final = 840 * 1024
@@ -37,21 +35,23 @@ _SHORT_ERROR: Final = 24
 """Bytes that each error text keeps. They have the name of its class."""
 
 
-def fits_into_copy(state_size: int, reminders: Reminders, has_reserve: Callable[[], bool]) -> bool:
-    """Return whether a key may store a state with these reminders. ``has_reserve`` is asked only if that matters."""
+def fits_into_copy(state_size: int, reminders: Reminders, *, may_use_reserve: bool = True) -> bool:
+    """Return whether a key may store a state with these reminders."""
     size = state_size + size_of_reminders(reminders)
     if size <= MAX_STATE_BYTES and len(reminders) <= MAX_REMINDERS:
         return True
+    if not may_use_reserve:
+        return False
     own = for_handlers(reminders)
     if state_size + size_of_reminders(own) > MAX_STATE_BYTES or len(own) > MAX_REMINDERS:
         return False
     count = sum(reminder.name != EXPIRY for reminder in reminders)  # that timer comes later, and must find room
-    return count <= MAX_REMINDERS_WITH_RESERVE and size + count * WIRE_BYTES <= MAX_BYTES_WITH_RESERVE and has_reserve()
+    return count <= MAX_REMINDERS_WITH_RESERVE and size + count * WIRE_BYTES <= MAX_BYTES_WITH_RESERVE
 
 
-def can_add_mark(reminders: Reminders, has_reserve: Callable[[], bool]) -> bool:
+def can_add_mark(reminders: Reminders) -> bool:
     """Return whether a key may have records, whose mark is stored as one more reminder."""
-    return len(reminders) < MAX_REMINDERS or (len(for_handlers(reminders)) < MAX_REMINDERS and has_reserve())
+    return len(for_handlers(reminders)) < MAX_REMINDERS
 
 
 def cut_errors(reminders: Reminders) -> Reminders:

@@ -3,7 +3,6 @@
 import json
 import shutil
 import subprocess
-from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.resources import files
 from typing import Annotated, Any
@@ -17,7 +16,6 @@ from fastapi import FastAPI, Header
 from swimring import Request, Service, asgi
 from swimring.asgi.generated_routes.result_route import ResultRoute
 from swimring.asgi.program_state import publish
-from swimring.ownership.deduplication import answers
 from swimring.recipes import Topics
 from swimring.state.deduplication import table
 from tests.support.web.asgi_program import RunningProgram
@@ -175,27 +173,16 @@ async def test_a_header_that_has_taken_effect_is_refused_with_another_body(clust
 
 
 @pytest.mark.parametrize("pause", [0, 3600], ids=["in the table", "in a receipt"])
-@pytest.mark.parametrize("old", ["first server", "second server", "owner"])
-async def test_a_request_stays_protected_beside_release_0_16(cluster, monkeypatch, old, pause):
+async def test_a_request_that_release_0_16_has_answered_stays_protected(cluster, monkeypatch, pause):
     till = await open_till(cluster)
-    if old == "owner":
-        monkeypatch.setattr(answers, "_by_place", lambda call: [call] if call.place else [])
-
-    @contextmanager
-    def served_by(server):
-        with monkeypatch.context() as patched:
-            if server == old:
-                patched.setattr(ResultRoute, "_places_of", places_of_0_16)
-            yield
-
-    with served_by("first server"):
+    with monkeypatch.context() as patched:
+        patched.setattr(ResultRoute, "_places_of", places_of_0_16)
         assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
     await trio.sleep(pause)
-    with served_by("second server"):
-        assert await till.add("open", "c", 10) == 12
-        assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
-        assert await till.add("given", "a", 1, "ada, seen later") == 400
-        assert await till.add("open", "d", 0) == 12
+    assert await till.add("open", "c", 10) == 12
+    assert [await till.add("given", "a", 1), await till.add("open", "b", 1)] == [1, 2]
+    assert await till.add("given", "a", 1, "ada, seen later") == 400
+    assert await till.add("open", "d", 0) == 12
 
 
 @pytest.mark.parametrize("prefix", ["given", "open"])

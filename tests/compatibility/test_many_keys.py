@@ -1,4 +1,4 @@
-"""The methods for many keys, between real processes of today and of the previous release, which knows no batches."""
+"""The methods for many keys, between real processes of today and of the previous release."""
 
 import sys
 

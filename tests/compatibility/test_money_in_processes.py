@@ -3,7 +3,6 @@
 A simulation has one process, and so one hash seed and one release.
 """
 
-import itertools
 import signal
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -12,7 +11,6 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT
-from tests.support.releases import full_senders
 from tests.support.releases import stalled_transfers as program
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
@@ -104,50 +102,3 @@ async def test_a_roll_from_the_previous_release_and_back_loses_and_doubles_nothi
         await bank.begin_transfers()
         await kill(new)
         assert await bank.finish() == dict.fromkeys(bank.names, (-100, 100))
-
-
-async def test_keys_that_are_full_of_sent_calls_roll_and_use_their_reserve_only_between_the_rolls(previous, tmp_path):
-    gate, full, askers = tmp_path / "gate", {}, (f"row/asker {number}" for number in itertools.count())
-
-    async def wait_for(mesh, keys, is_wanted):
-        while not is_wanted(total := sum([await mesh.call(full_senders.show, key) for key in keys])):  # noqa: ASYNC110
-            await trio.sleep(0.1)
-        return total
-
-    async def may_use_reserve(mesh, key):
-        await mesh.call(full_senders.ask, asker := next(askers), key, full[key])
-        return await wait_for(mesh, [asker], bool) > 0
-
-    async def fill_keys_of(mesh, owner, sizes):
-        await mesh.wait_ring("wallets", nodes=2)
-        for place, size in sizes.items():
-            keys = (f"{place}/{owner} {number}" for number in itertools.count())
-            key = next(key for key in keys if mesh.lookup(key, service="wallets").name == owner)
-            full[key] = size
-            await mesh.call(full_senders.fill, key, size)
-            assert not await may_use_reserve(mesh, key)
-
-    async def deliver(mesh, *, paid_before=0):
-        gate.touch()
-        await wait_for(mesh, [*full, "row/bank"], lambda total: total == paid_before)
-        gate.unlink()
-
-    async with open_bank(tmp_path) as bank:
-        old = await bank.start(previous, program=full_senders)
-        new = await bank.start(ROOT, program=full_senders)
-        async with connect(await new.wait_address(), cluster="wallets") as mesh:
-            await fill_keys_of(mesh, "n0", {"row": 100_000, "copy": 100_000})
-            old.signal(signal.SIGTERM)
-            await old.wait_ended()
-            await mesh.wait_ring("wallets", nodes=1)
-            assert all([await may_use_reserve(mesh, key) for key in full])
-            await deliver(mesh)
-        # The kill may come before the joining node has a copy of this key, of which the new node has the only one.
-        del full[next(key for key in full if key.startswith("copy/"))]
-        old = await bank.start(previous, program=full_senders)
-        async with connect(await new.wait_address(), cluster="wallets") as mesh:
-            await fill_keys_of(mesh, "n1", {"row": 0, "copy": 100_000})
-        await kill(new)
-        async with connect(await old.wait_address(), cluster="wallets") as mesh:
-            await deliver(mesh, paid_before=6)
-            assert await mesh.call(full_senders.show, "row/bank") == 2 * 6 + 1_000 + 5

@@ -36,10 +36,10 @@ def test_the_previous_release_reads_the_table_and_no_call_runs_twice_after_it(pr
         env={**os.environ, "PYTHONPATH": str(previous)},
         cwd=tmp_path, input=answers.to_bytes(now=50), capture_output=True, check=True,
     )  # fmt: skip
-    assert (b"s%7d" % 0 in done.stdout) == (seconds < 1)  # it takes the hashes for digests that end within a second
+    assert b"s%7d" % 0 in done.stdout
     back = CallAnswers.read(done.stdout, now=53)
     repeated = [SentCallId(caller=caller, number=1, age=5.0) for caller in (b"s%7d" % 4_999, b"released")]
-    for call in *repeated, CallId(caller=b"by name ", number=FIRST_NAMED):
-        with pytest.raises(AnswerForgotten):
-            back.find(call, now=53)
+    assert all(back.find(call, now=53) is not None for call in repeated)
+    with pytest.raises(AnswerForgotten):
+        back.find(CallId(caller=b"by name ", number=FIRST_NAMED), now=53)
     assert back.find(CallId(caller=b"new name", number=FIRST_NAMED), now=55) is None

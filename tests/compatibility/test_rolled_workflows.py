@@ -123,7 +123,7 @@ async def test_a_cancellation_reaches_a_step_that_the_other_release_runs(previou
     assert "WARNING" not in new.said + old.said + newer.said
 
 
-async def test_a_run_that_has_repeated_a_call_waits_on_the_previous_release_and_goes_on_after_it(previous, tmp_path):
+async def test_a_run_that_has_repeated_a_call_goes_on_with_the_previous_release(previous, tmp_path):
     (tmp_path / "rolled_runs.py").write_text(PROGRAM)
 
     @asynccontextmanager
@@ -153,8 +153,5 @@ async def test_a_run_that_has_repeated_a_call_waits_on_the_previous_release_and_
             await wait_pending(mesh, "order", "wait go")
         async with alone(PYTHONPATH=str(previous), IS_RELEASE="1") as mesh:
             await go.send(mesh, "order", None)
-            assert await next_status(mesh) == "stuck"
-        async with alone() as mesh:
-            await flows.retry(mesh, "order")
             assert await next_status(mesh) == "done"
             assert await purchase.result(mesh, "order") == "seat 7"

@@ -38,8 +38,8 @@ def failed_call(size):
 def test_the_fullest_copy_fits_into_a_message_and_is_read(count):
     calls = cut_errors((failed_call(400_000 // count),) * count)
     state = bytes(MAX_BYTES_WITH_RESERVE - 400_000 - count * WIRE_BYTES)
-    assert fits_into_copy(len(state), calls, lambda: True)
-    assert count < MAX_REMINDERS_WITH_RESERVE or not fits_into_copy(len(state) + 1, calls, lambda: True)
+    assert fits_into_copy(len(state), calls)
+    assert count < MAX_REMINDERS_WITH_RESERVE or not fits_into_copy(len(state) + 1, calls)
     copy = StateCopy(
         state_key=("s" * 128, bytes(MAX_KEY_BYTES)), fence=Fence(2**62, "n" * 128), sequence=2**62, replicas=1,
         state=state, answers=bytes(2 * MAX_ANSWERS_BYTES), reminders=calls,
@@ -49,12 +49,12 @@ def test_the_fullest_copy_fits_into_a_message_and_is_read(count):
     assert (len(read), len(read[0].error), bool(read[-1].error)) == (count, MAX_ERROR, True)
 
 
-@pytest.mark.parametrize("has_reserve", [False, True])
-def test_only_sent_calls_go_beyond_the_limits_of_a_key_and_only_into_its_reserve(has_reserve):
+@pytest.mark.parametrize("may_use_reserve", [False, True])
+def test_only_sent_calls_go_beyond_the_limits_of_a_key_and_only_into_its_reserve(may_use_reserve):
     call, reminder = failed_call(100), StoredReminder(name="ring", data=bytes(100), due=0.0)
-    assert fits_into_copy(MAX_STATE_BYTES - 100, (call,), lambda: has_reserve)
-    assert fits_into_copy(MAX_STATE_BYTES, (call,), lambda: has_reserve) == has_reserve
-    assert fits_into_copy(0, (call,) * (MAX_REMINDERS + 1), lambda: has_reserve) == has_reserve
-    assert not fits_into_copy(MAX_STATE_BYTES, (reminder,), lambda: has_reserve)
-    assert not fits_into_copy(0, (reminder,) * (MAX_REMINDERS + 1), lambda: has_reserve)
-    assert not fits_into_copy(0, (call,) * (MAX_REMINDERS_WITH_RESERVE + 1), lambda: has_reserve)
+    assert fits_into_copy(MAX_STATE_BYTES - 100, (call,), may_use_reserve=may_use_reserve)
+    assert fits_into_copy(MAX_STATE_BYTES, (call,), may_use_reserve=may_use_reserve) == may_use_reserve
+    assert fits_into_copy(0, (call,) * (MAX_REMINDERS + 1), may_use_reserve=may_use_reserve) == may_use_reserve
+    assert not fits_into_copy(MAX_STATE_BYTES, (reminder,), may_use_reserve=may_use_reserve)
+    assert not fits_into_copy(0, (reminder,) * (MAX_REMINDERS + 1), may_use_reserve=may_use_reserve)
+    assert not fits_into_copy(0, (call,) * (MAX_REMINDERS_WITH_RESERVE + 1), may_use_reserve=may_use_reserve)

@@ -60,7 +60,6 @@ def too_large(state_size: int, reminders: Reminders) -> LocalProtocolError:
     if own_size:
         found += f", and reminders of {own_size}"
     if (excess := state_size + own_size - MAX_STATE_BYTES) > 0:
-        # The notes count here: release 0.16 refuses each write of a key that has more.
         advice = blame_notes([reminder.data for reminder in own], excess=excess)
         problem = f"; at most {MAX_STATE_BYTES} are stored"
         problem += advice or ": keep what grows in records(), or spread it over more keys"

@@ -19,8 +19,7 @@ of these five. Therefore they look like answers too, but only in the bytes:
                  call has that bit in its number
     receipts   = a group of `_RECEIPTS_CALLER` with one entry, a `_RECEIPTS`
     digests    = a group of `_DIGESTS_CALLER`. Each entry has hashes, and its number is the time that they have left.
-                 The entry 0 is a map of extensions in CBOR. Release 0.16 takes it for expired digests, and drops it
-                 when it adds an answer. So `SentCalls` that are found lack no call
+                 The entry 0 is a map of extensions in CBOR.
 
 Stored times are milliseconds by the clock of the node that has encoded them. Nodes have different clocks, so a reader
 counts them back from the moment of its reading. That makes all answers younger than they are, which is safe: more calls

@@ -8,7 +8,7 @@ from swimring import LocalProtocolError, Service
 from swimring.ownership.working_state.working_state import WorkingState
 from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog
 
-LEASE = SimpleNamespace(backend=SimpleNamespace(has_reserve=lambda: True))
+LEASE = SimpleNamespace()
 
 
 def key_with(state):
