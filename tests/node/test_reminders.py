@@ -60,7 +60,7 @@ class Alarms:
 def on(app: Alarms, change: Callable[[KeyState[int], Node], Awaitable[None]], *, once: bool = False) -> None:
     """Let the service answer ``set`` by a change of its reminders."""
 
-    @app.service.on("set", once=once)
+    @app.service.on("set", once=once, cancellable=once or None)
     async def set_reminder(request: Request) -> None:
         await change(app.alarms.of(request), request.node)  # type: ignore[arg-type]
 

@@ -10,7 +10,7 @@ app = Service("orders")
 placed = app.own_keys(int, replicas=1)  # how many orders the customer has placed
 
 
-@app.implements(orders_api.place)
+@app.implements(orders_api.place, cancellable=False)
 async def place(request: Request, product: str, count: int) -> Order:
     try:
         await request.node.call(inventory_api.reserve, product, count)

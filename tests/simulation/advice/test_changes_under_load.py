@@ -86,7 +86,7 @@ class Mail:
         async def read(request: Request, *, token: str = "", user: str = "") -> list[kind]:
             return boxes.of(request).state
 
-        receive = app.on("receive", once=True)(with_option if has_option else plain)
+        receive = app.on("receive", once=True, cancellable=True)(with_option if has_option else plain)
         self.post, self.read = post, read
 
     async def assert_delivery(self, day, **options):

@@ -57,7 +57,7 @@ class Post:
             self.reminded.append(reminder.late)
 
         self.add, self._show, self.read = add, show, read
-        self._handlers = {"once": app.on("once", once=True)(act), "plain": app.on("plain")(act)}
+        self._handlers = {"once": app.on("once", once=True, cancellable=True)(act), "plain": app.on("plain")(act)}
 
     async def begin(self, cluster, count=1, **settings):
         self.node = await start(cluster, 1, self.walls, **settings)
@@ -205,7 +205,7 @@ async def test_a_full_key_names_the_destination_that_holds_most(cluster):
 async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_reminders(cluster, promise):
     post = Post()
 
-    @post.app.on("answer", **promise)
+    @post.app.on("answer", cancellable=promise.get("once"), **promise)
     async def answer(request: Request) -> None:
         await post.senders.of(request).send(post.add, "bob", 1)
         await post.senders.of(request).remind("ring", after=600)

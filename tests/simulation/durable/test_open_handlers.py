@@ -31,7 +31,10 @@ class Ledger:
             request.own.state.append(credit)
 
         self._read = read
-        self.transfers = {"plain": app.on("plain")(transfer), "once": app.on("once", once=True)(transfer)}
+        self.transfers = {
+            "plain": app.on("plain")(transfer),
+            "once": app.on("once", once=True, cancellable=True)(transfer),
+        }
 
     async def start(self, cluster):
         [self.member] = await cluster.start(1, self.app, profile=QUICK, points=8)

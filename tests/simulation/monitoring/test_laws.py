@@ -211,7 +211,7 @@ async def test_all_is_not_well_while_most_calls_or_requests_fail(cluster, seed, 
     share = rng.uniform(0.8, 1)
     calls = Counter()
 
-    @app.on("buy", once=rng.random() < 0.5)
+    @app.on("buy", once=(is_once := rng.random() < 0.5), cancellable=is_once or None)
     async def buy(request: Request, harm: str) -> None:
         counts.of(request).state += 1
         if harm in {"bug", "declared"}:

@@ -124,7 +124,9 @@ async def test_a_watch_ends_with_the_stored_value(cluster, seed, follower, write
         await trio.sleep(2 * HOP)
         await store.of(request).put(2)
 
-    slow = store.on("slow", once=write == "slow transaction")(put_and_wait)
+    slow = store.on("slow", once=write == "slow transaction", cancellable=write == "slow transaction" or None)(
+        put_and_wait
+    )
     writer, reader = await writer_and_reader(cluster, store, seed)
     writes = {
         "create": lambda key: store.put(writer, key, 2),

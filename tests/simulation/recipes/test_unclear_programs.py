@@ -98,7 +98,7 @@ async def test_a_cancelled_reminder_is_warned_if_its_round_is_lost(cluster, capl
 async def test_an_edit_of_an_entry_in_place_raises_its_version(cluster, form):
     store = KeyValue("kv", dict[str, set[int]], replicas=1)
 
-    @store.on("spend", once="transaction" in form)
+    @store.on("spend", once="transaction" in form, cancellable="transaction" in form or None)
     async def spend(request: Request, coin: int) -> None:
         entry = store.of(request)
         entry.value["coins"].discard(None if "only reads" in form else coin)

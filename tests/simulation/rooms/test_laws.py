@@ -88,7 +88,10 @@ class Program:
         if has_resource:
             keys.resource(empty)
         self.read = read
-        self.handlers = {"plain": self.app.on("plain")(act), "once": self.app.on("once", once=True)(act)}
+        self.handlers = {
+            "plain": self.app.on("plain")(act),
+            "once": self.app.on("once", once=True, cancellable=True)(act),
+        }
         self.handlers["reminder"] = remind
 
     async def act(self, own):
@@ -259,7 +262,12 @@ class Hotel:
         functions = dict.fromkeys(EVERYONE, stay) | {"read": read, "delete": delete}
         functions |= {"stream": stream, "shared_stream": stream, "reminder": remind, "shared_reminder": remind}
         self.handlers = {
-            name: app.on(name, shared=name in ("poll", "shared_stream"), once=name == "transaction")(function)
+            name: app.on(
+                name,
+                shared=name in ("poll", "shared_stream"),
+                once=name == "transaction",
+                cancellable=name == "transaction" or None,
+            )(function)
             for name, function in functions.items()
         }
 

@@ -175,7 +175,7 @@ async def test_a_write_that_its_handler_takes_back_stays_away(cluster, one_at_a_
 async def test_a_watcher_does_not_commit_a_first_value_that_its_handler_takes_back(cluster, durable, once):
     store = KeyValue("kv", int, durable=durable)
 
-    @store.on("attempt", once=once)
+    @store.on("attempt", once=once, cancellable=once or None)
     async def attempt(request: Request) -> None:
         own = store.slots.of(request)
         before = own.state

@@ -42,7 +42,7 @@ class Games:
 async def test_the_rule_also_holds_if_the_handler_of_the_reminder_was_removed(cluster, once, changes, players):
     games = Games(has_reminder=False)
 
-    @games.app.on("end", once=once)
+    @games.app.on("end", once=once, cancellable=once or None)
     async def end(request: Request) -> None:
         await request.own.delete()
         await request.own.forget_reminder("clock")
@@ -58,7 +58,7 @@ async def test_the_rule_also_holds_if_the_handler_of_the_reminder_was_removed(cl
 async def test_an_assignment_counts_until_the_next_deletion(cluster, once, deletes_again, players):
     games = Games(has_reminder=False)
 
-    @games.app.on("restart", once=once)
+    @games.app.on("restart", once=once, cancellable=once or None)
     async def restart(request: Request) -> None:
         await request.own.delete()
         request.own.state = ["bob"]
@@ -97,7 +97,7 @@ async def test_a_key_with_a_resource_starts_over_only_with_a_new_state(cluster, 
     async def board(request: Request):
         yield object()
 
-    @games.app.on("restart", once=once)
+    @games.app.on("restart", once=once, cancellable=once or None)
     async def restart(request: Request) -> None:
         await request.own.delete()
         await request.own.forget_reminder("clock")

@@ -92,7 +92,7 @@ async def test_the_checkpoints_and_assignments_of_a_recipe_refuse_nothing(cluste
         await store.of(request).put(2)
         raise ValueError("declined")
 
-    @store.on("end", once=once)
+    @store.on("end", once=once, cancellable=once or None)
     async def end(request: Request, reminds: bool) -> None:
         await store.of(request).delete()
         if reminds:

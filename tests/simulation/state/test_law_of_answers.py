@@ -204,7 +204,8 @@ class Theatre:
             yield await self.read(request, container, options)
 
         functions = [untyped, with_any, typed, fail] + ([] if "once" in options else [reply, items])
-        return {one.__name__: self.app.on(f"{kind} {one.__name__}", **options)(one) for one in functions}
+        said = options | {"cancellable": options.get("once")}
+        return {one.__name__: self.app.on(f"{kind} {one.__name__}", **said)(one) for one in functions}
 
     async def ask(self, node, key, kind, way, container):
         """Return the container as the caller gets it."""

@@ -175,7 +175,9 @@ class Bank:
         if "reminder" in self.kind:
             return self.wallets.on_reminder("act", once="once" in self.kind)(reminds)
         handler = {"stream": yields, "follower": yields, "reply": replies}.get(self.kind, returns)
-        return self.app.on("act", once=self.is_once, pure=self.kind == "pure")(handler)
+        return self.app.on("act", once=self.is_once, cancellable=self.is_once or None, pure=self.kind == "pure")(
+            handler
+        )
 
     @property
     def is_once(self):

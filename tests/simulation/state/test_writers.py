@@ -51,7 +51,7 @@ class Program:
         self.handlers = {kind: self.declare(kind) for kind in ("plain", "once", "shared")}
 
     def declare(self, kind):
-        @self.app.on(kind, once=kind == "once", shared=kind == "shared")
+        @self.app.on(kind, once=kind == "once", cancellable=kind == "once" or None, shared=kind == "shared")
         async def run(request: Request, body: int) -> Any:
             return await self.bodies[body](request)
 

@@ -220,7 +220,10 @@ class _Run:
         async def left(request: Request) -> list[int]:
             return all_items(keys.of(request).state)
 
-        self.handlers = {name: app.on(name, once=name == "once")(race) for name in ("once", "plain")}
+        self.handlers = {
+            name: app.on(name, once=name == "once", cancellable=name == "once" or None)(race)
+            for name in ("once", "plain")
+        }
         self.handlers |= {"stream": stream, "left": left}
 
     async def _add_later(self, own, racer, item, held):

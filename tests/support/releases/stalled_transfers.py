@@ -8,8 +8,10 @@ from dataclasses import dataclass
 
 import trio
 
-from swimring import Reminder, Request, Service
+from swimring import Limits, Reminder, Request, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
+
+CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
 
 Seats = set[str] if "SEATS" in os.environ else list[str]
 WAYS = ("step", "failing step", "handler", "reminder")
@@ -53,7 +55,7 @@ async def move(node, name, *, fails=False):
     await node.call(add, f"payee of {name}", payment(100))
 
 
-@shop.on("move", once=True, cancellable=True)
+@shop.on("move", once=True, **CANCELLABLE)
 async def move_here(request: Request, payment: Payment) -> None:
     await move(request.node, request.key)
 

@@ -23,6 +23,9 @@ import trio
 import swimring
 from swimring import Reminder, Request, Service, recipes, tracing
 
+CANCELLABLE = {"cancellable": True} if hasattr(getattr(swimring, "Limits", None), "finish_within") else {}
+"""Releases before 0.18 refuse the word."""
+
 IS_WRITING = "WRITING_RELEASE" in os.environ
 """While a sample is written, some reminders and steps fail, so that they are stored half done."""
 RELEASE = int(os.environ.get("WRITING_RELEASE", "1000"))
@@ -272,7 +275,7 @@ if RELEASE >= 4:
     async def notes(request: Request) -> list[tuple[int, str]]:
         return [(record.id, record.value) for record in await history.of(request).page(limit=10)]
 
-    @bank.on("leave", once=True, cancellable=True)
+    @bank.on("leave", once=True, **CANCELLABLE)
     async def leave(request: Request) -> None:
         await fee.start(accounts.of(request), "closing fee", 5)
         await accounts.of(request).delete()
@@ -428,7 +431,7 @@ if RELEASE >= 16:
     async def show_sender(request: Request) -> list[str]:
         return senders.of(request).state
 
-    @post.on("charge", once=True, cancellable=True)
+    @post.on("charge", once=True, **CANCELLABLE)
     async def charge(request: Request) -> None:
         """A handler has no notes, so only the link at the till shows that the place is taken."""
         await request.node.call(enter, "receipts", 400 if IS_WRITING else 410)

@@ -100,7 +100,7 @@ class AuditedRecords:
                 yield record.id, *record.value
 
         self.appends = [
-            app.on("once", once=True)(append),
+            app.on("once", once=True, cancellable=True)(append),
             app.on("pure", once=True, pure=True)(append),
             app.on("plain")(append),
         ]

@@ -8,9 +8,11 @@ from typing import Any
 
 import trio
 
-from swimring import CallError, Request, Service
+from swimring import CallError, Limits, Request, Service
 from swimring.testing import run_simulation
 from tests.tools.differential import open_cluster_without_jitter
+
+CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
 
 KEYS = [f"k{number}" for number in range(8)]
 CLUSTER_READY_WITHIN = 10
@@ -40,7 +42,7 @@ def draw_service(rng: random.Random, lines: list[str]) -> Service:
             return request.own.state
 
     app.on("add")(add)
-    app.on("add once", once=True)(add)
+    app.on("add once", once=True, **CANCELLABLE)(add)
 
     @app.on("read", shared=True)
     async def read(request: Request, takes: float) -> int:

@@ -12,11 +12,13 @@ from typing import Any
 
 import trio
 
-from swimring import Request, Service
+from swimring import Limits, Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 from tests.support.state.scripted_handlers import Account, Declined, Script
 from tests.tools.differential import keep_task_order
+
+CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
 
 KEYS = 60
 WORDS = [
@@ -61,7 +63,7 @@ async def durable_races(seed: int) -> list[str]:
             await script.do(word if word[0].isdigit() else f"turn:{word}")
         return script.answer, script.own.checkpoints, script.bookings.last_id
 
-    once = app.on("once", once=True)(handle)
+    once = app.on("once", once=True, **CANCELLABLE)(handle)
     plain = app.on("plain")(handle)
 
     async def call(key: str, words: str, patience: float = 60) -> None:
