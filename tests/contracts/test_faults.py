@@ -32,8 +32,8 @@ from swimring.testing import (
     run_simulation,
 )
 from swimring.testing.clusters.cluster_faults import Faults
-from swimring.testing.clusters.relayed_machine import RelayedNetwork
 from swimring.testing.clusters.skips import ONLY_SIMULATED
+from swimring.testing.processes.relayed_machine import RelayedNetwork
 from tests.support.databases.tcp_postgres import tcp_postgres
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ROOT

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import ConfigError
-from swimring.testing.runtime import trio_internals
+from swimring.testing.world.runtime import trio_internals
 
 pytestmark = pytest.mark.slow
 

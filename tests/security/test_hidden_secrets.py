@@ -12,7 +12,7 @@ from swimring.cli import main
 from swimring.mux import Secret
 from swimring.node.settings import check_settings
 from swimring.security import Keyring
-from swimring.testing.clusters.real_child import ChildSetup
+from swimring.testing.processes.real_child import ChildSetup
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swimring.testing.exploration import explorer  # noqa: F401 - pytester would import it anew for each run
+from swimring.testing.pytest_plugin import explorer  # noqa: F401 - pytester would import it anew for each run
 
 pytestmark = pytest.mark.slow
 

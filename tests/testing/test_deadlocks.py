@@ -11,7 +11,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.testing import Deadlock, allow, open_sim_cluster, run_simulation
-from swimring.testing.runtime import watchdog
+from swimring.testing.world.runtime import watchdog
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ import pytest
 import trio
 
 from swimring.testing import allow, run_simulation
-from swimring.testing.runtime import threads
-from swimring.testing.runtime.call_sites import Origin, origin_of
+from swimring.testing.world.runtime import threads
+from swimring.testing.world.runtime.call_sites import Origin, origin_of
 
 PROGRAM = """\
 def in_thread(place):

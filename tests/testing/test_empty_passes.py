@@ -16,7 +16,7 @@ from swimring.testing import (
     run_simulation,
 )
 from swimring.testing.clusters.fault_plans import plan_faults
-from swimring.testing.clusters.real_cluster import RealNode
+from swimring.testing.processes.real_cluster import RealNode
 
 pytestmark = pytest.mark.slow
 

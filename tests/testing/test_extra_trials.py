@@ -13,12 +13,12 @@ import pytest
 import trio
 
 from swimring import Channel, Request, Service
-from swimring.testing.exploration import explorer
 from swimring.testing.exploration.search import runs
 from swimring.testing.exploration.search.agenda import Agenda
 from swimring.testing.exploration.search.judge import Judge
 from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from swimring.testing.exploration.trials import TrialRun
+from swimring.testing.pytest_plugin import explorer
 from tests.support.suite.explorations import explore, start, summary_of
 from tests.support.suite.tiers import all_but_first
 

@@ -7,9 +7,9 @@ import trio
 
 from swimring import Request, Service
 from swimring.testing import RegisterModel, open_sim_cluster, operation, run_simulation
-from swimring.testing.clusters import sim_cluster
 from swimring.testing.plugin import failure_report
-from swimring.testing.runtime import call_log
+from swimring.testing.simulated import sim_cluster
+from swimring.testing.world.runtime import call_log
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 from pathlib import PureWindowsPath
 
-from swimring.testing.runtime import fault_points
+from swimring.testing.world.runtime import fault_points
 
 
 def test_a_report_shows_only_the_name_of_a_file_on_windows(monkeypatch):

@@ -10,7 +10,7 @@ import trio
 
 from swimring import Channel, Service
 from swimring.testing import open_real_cluster, open_sim_cluster, open_simulated_network, run_simulation
-from swimring.testing.runtime.stray_cancellations import StrayCancellation
+from swimring.testing.world.runtime.stray_cancellations import StrayCancellation
 from tests.support.suite import failing_assertions
 from tests.support.suite.pytest_process import run_pytest
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from swimring.testing.failures import failed_runs
+from swimring.testing.pytest_plugin import failed_runs
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT, ROOT
 from tests.support.suite.reduction_reports import Report

@@ -14,7 +14,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.service import Service
-from swimring.testing.clusters.import_path import ImportPath
+from swimring.testing.processes.import_path import ImportPath
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, run_pytest
 from tests.support.system.processes import open_pidfd

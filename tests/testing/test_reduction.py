@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
-from swimring.testing.failures import failed_runs
 from swimring.testing.failures.reduction import Reduction
+from swimring.testing.pytest_plugin import failed_runs
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT
 from tests.support.suite.reduction_reports import Report

@@ -8,7 +8,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.testing import run_simulation
-from swimring.testing.runtime.task_order import Iteration, check_decisions, decisions_of, ordering
+from swimring.testing.world.runtime.task_order import Iteration, check_decisions, decisions_of, ordering
 
 pytestmark = pytest.mark.slow
 

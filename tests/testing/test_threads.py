@@ -19,7 +19,7 @@ import trio
 from swimring import Request, Service, asyncio_loop
 from swimring.storage import open_storage
 from swimring.testing import NotRepeatable, allow, open_sim_cluster, run_simulation
-from swimring.testing.runtime import threads
+from swimring.testing.world.runtime import threads
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from fastapi.responses import Response, StreamingResponse
 from swimring import Caller, ConfigError, Request, Service, asgi
 from swimring.asgi.server.stalled_clients import DOWNLOAD_WITHIN, READ_WITHIN
 from swimring.testing import open_real_cluster
-from swimring.testing.runtime.virtual_clock import skipped_seconds
+from swimring.testing.world.runtime.virtual_clock import skipped_seconds
 from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.slow

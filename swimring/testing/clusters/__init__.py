@@ -1,3 +1,3 @@
-"""Clusters for tests, simulated or of processes, with their faults, load and invariants."""
+"""The parts that both kinds of cluster share: their interface, faults, plans of faults, and load."""
 
 __all__: list[str] = []

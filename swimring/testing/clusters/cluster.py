@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from swimring.identity import KeyLike
     from swimring.service import Middleware, ResourceReplacement, Service
     from swimring.swim import Profile
-    from swimring.testing.network.packet_faults import Fault
-    from swimring.testing.storage.disk import DiskFault
+    from swimring.testing.simulated.sim_cluster import Invariant
+    from swimring.testing.world.network.packet_faults import Fault
+    from swimring.testing.world.storage.disk import DiskFault
 
     from .cluster_faults import FaultBlock
     from .cluster_node import Beside, ClusterNode, Nodes
     from .fault_plans import FaultKind, FaultStep
     from .load import Action, Check, Load
-    from .sim_cluster import Invariant
 
 
 class Cluster(Protocol):

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from swimring.testing.runtime.fault_points import name_lines
-from swimring.testing.runtime.task_gate import current_host
+from swimring.testing.world.runtime.fault_points import name_lines
+from swimring.testing.world.runtime.task_gate import current_host
 
 from .durations_in_source import calculates_durations
 from .search.faults import CLOCK
@@ -35,7 +35,7 @@ from .search.script import NO_ANSWER, Action, Site
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from swimring.testing.runtime.fault_points import Lines
+    from swimring.testing.world.runtime.fault_points import Lines
 
     from .injector import Injector
     from .run_state import RunState

@@ -17,14 +17,14 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from swimring.testing.runtime.call_sites import Origin, origin_of
-from swimring.testing.runtime.task_gate import current_host
+from swimring.testing.world.runtime.call_sites import Origin, origin_of
+from swimring.testing.world.runtime.task_gate import current_host
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import CodeType, FrameType
 
-    from swimring.testing.runtime.fault_points import Lines
+    from swimring.testing.world.runtime.fault_points import Lines
 
 
 class ArithmeticWatch:

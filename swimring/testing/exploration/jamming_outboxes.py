@@ -10,14 +10,14 @@ import inspect
 from typing import TYPE_CHECKING
 
 from swimring.rpc import held_turns
-from swimring.testing.runtime.fault_points import describe_lines
+from swimring.testing.world.runtime.fault_points import describe_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from swimring.calls import OutgoingCall
     from swimring.service import Service
-    from swimring.testing.runtime.fault_points import Lines
+    from swimring.testing.world.runtime.fault_points import Lines
 
 
 def describe_jam(call: OutgoingCall, lines: Lines, services: Iterable[Service]) -> str:

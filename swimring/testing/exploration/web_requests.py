@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import trio
 
-from swimring.testing.runtime.task_gate import current_host
+from swimring.testing.world.runtime.task_gate import current_host
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send

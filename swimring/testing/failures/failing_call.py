@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from swimring.testing.clusters.load import Load, Record
-    from swimring.testing.runtime.call_log import CallEvent, CallLog
-    from swimring.testing.runtime.history import History
+    from swimring.testing.world.runtime.call_log import CallEvent, CallLog
+    from swimring.testing.world.runtime.history import History
 
 MOST_LINES: Final = 24
 _MOST_KEYS: Final = 3

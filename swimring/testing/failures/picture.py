@@ -18,8 +18,8 @@ from swimring.testing.clusters.load import Outcome
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from swimring.testing.clusters.sim_cluster import SimCluster
     from swimring.testing.histories.linearizability import NotLinearizable
+    from swimring.testing.simulated.sim_cluster import SimCluster
 
 _LANE: Final = 56
 """The height of a lane in pixels. The other vertical offsets in this file are pixels within a lane."""

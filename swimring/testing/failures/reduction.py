@@ -23,7 +23,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
-from swimring.testing.runtime.task_order import decisions_of
+from swimring.testing.world.runtime.task_order import decisions_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

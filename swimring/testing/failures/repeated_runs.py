@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import trio
 
-from swimring.testing.runtime.call_sites import Origin, origin_of
-from swimring.testing.runtime.task_order import name_of
+from swimring.testing.world.runtime.call_sites import Origin, origin_of
+from swimring.testing.world.runtime.task_order import name_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

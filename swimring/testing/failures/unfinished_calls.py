@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from swimring.identity import Key
-    from swimring.testing.runtime.call_log import CallLog
+    from swimring.testing.world.runtime.call_log import CallLog
 
 _MOST_CALLS: Final = 8
 _MOST_LOCATIONS: Final = 4

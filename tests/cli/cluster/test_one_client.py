@@ -9,7 +9,7 @@ from swimring import Service, open_node
 from swimring.cli.common.client import ask_each
 from swimring.client import connect, direct_member, topology_watcher
 from swimring.service import builtin_api
-from swimring.testing.runtime.task_gate import belonging_to
+from swimring.testing.world.runtime.task_gate import belonging_to
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.trio_thread import open_in_thread
 

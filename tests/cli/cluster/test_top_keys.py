@@ -14,7 +14,7 @@ from swimring.identity import Fence
 from swimring.node.node import wiring_of
 from swimring.observe import Trips
 from swimring.state import StateCopy, copy_table
-from swimring.testing.runtime.task_gate import belonging_to
+from swimring.testing.world.runtime.task_gate import belonging_to
 from tests.support.access.access_teams import inventory, move, shelves, teams  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow

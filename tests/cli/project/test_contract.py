@@ -10,7 +10,7 @@ import pytest
 from swimring import Request, Service, Unreachable
 from swimring.cli.project import contract
 from swimring.client import connect
-from swimring.testing.runtime.task_gate import belonging_to
+from swimring.testing.world.runtime.task_gate import belonging_to
 from tests.support.system.command_runner import run
 from tests.support.system.processes import environment
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swimring import StateUnavailable, StorageError
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 from tests.support.state.durable_chats import simulate
 
 

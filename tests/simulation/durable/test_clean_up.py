@@ -7,7 +7,7 @@ import trio
 
 from swimring.observe import metrics
 from swimring.ownership.expiry import clean_up
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 from tests.support.state.durable_chats import Chat, Chats, simulate, start, stored_records
 
 KEYS = [f"k{number}" for number in range(20)]

@@ -13,7 +13,7 @@ from swimring.ownership.durable.backend import DurableBackend
 from swimring.ownership.expiry import clean_up
 from swimring.storage import Save
 from swimring.testing import open_sim_cluster, run_simulation
-from swimring.testing.storage.database import SimulatedDatabase, SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedDatabase, SimulatedStorage
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.durable_counters import DurableCounters
 

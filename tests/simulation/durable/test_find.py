@@ -15,8 +15,8 @@ from swimring.ownership.durable import announcement
 from swimring.ownership.queries import index_passes
 from swimring.storage import Save, sql_records
 from swimring.testing import open_sim_cluster, run_simulation
-from swimring.testing.network.packet_faults import Latency
-from swimring.testing.storage.database import SimulatedStorage, StorageTrouble
+from swimring.testing.world.network.packet_faults import Latency
+from swimring.testing.world.storage.database import SimulatedStorage, StorageTrouble
 from tests.support.state.durable_chats import Chats, PlainStorage, simulate, start
 
 KEYS = [f"k{number}" for number in range(12)]

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service, StorageError
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 

@@ -10,7 +10,7 @@ from swimring import StorageError
 from swimring.storage.postgres.primary import _Holding
 from swimring.storage.postgres.read_queue import ReadQueue
 from swimring.testing import run_simulation
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 from tests.support.calls.queues import Gate, Queue, serving
 from tests.support.databases.distance import Operations, app
 from tests.support.suite.tiers import all_but_first

@@ -23,7 +23,7 @@ from swimring.observe import metrics
 from swimring.ownership import durable_keys
 from swimring.ownership.expiry import clean_up
 from swimring.testing import open_sim_cluster, run_simulation
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 from tests.support.state.durable_chats import Chats, PlainStorage, Refused, simulate, start, stored_records
 
 LARGE = "x" * 500_000

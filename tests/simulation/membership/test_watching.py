@@ -9,7 +9,7 @@ import trio
 
 from swimring.swim import Status
 from swimring.testing import PASS, Packet, PacketKind, Verdict, open_sim_cluster, run_simulation
-from swimring.testing.clusters.resource_report import leftovers
+from swimring.testing.simulated.resource_report import leftovers
 from tests.support.simulation.quiescence import connections
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from swimring.ownership.activation.idle_keys import IdleKeys
 from swimring.placement import Rebalancer
 from swimring.swim import Status
 from swimring.testing import SimulatedDatabase, open_sim_cluster, open_simulated_network, run_simulation
-from swimring.testing.storage.database import StorageTrouble
+from swimring.testing.world.storage.database import StorageTrouble
 from tests.support.simulation.awkward_outcomes import stray_cancellation
 
 pytestmark = pytest.mark.crashes_on_purpose

@@ -9,7 +9,7 @@ import trio
 from swimring import CallError, Request, Service, StorageError
 from swimring._internal.failure_codes import FailureCode, with_failure_code
 from swimring.storage import Page, RowsLocked
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 from tests.support.monitoring.admin_ports import start_ports
 from tests.support.monitoring.marked_shop import nap, shop
 

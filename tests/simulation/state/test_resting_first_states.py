@@ -14,7 +14,7 @@ from swimring import Request, Service
 from swimring.ownership.activation.open_memory import OPEN_KEY_BYTES
 from swimring.service import builtin_api
 from swimring.service.keys.round_trips import RoundTrips
-from swimring.testing.runtime import call_sites
+from swimring.testing.world.runtime import call_sites
 from tests.support.state.between_keys import logged, start
 from tests.support.suite.tiers import all_but_first
 

@@ -9,7 +9,7 @@ import trio
 from swimring import Request, Service
 from swimring.mux import Limits
 from swimring.testing import Latency, open_sim_cluster, run_simulation
-from swimring.testing.network.streams import SimulatedStream
+from swimring.testing.world.network.streams import SimulatedStream
 
 KIB = 1024
 MIB = 1024 * KIB

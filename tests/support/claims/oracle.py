@@ -17,7 +17,7 @@ import trio
 from swimring.ownership.leases.lease import Lease
 from swimring.ownership.leases.states import LeaseEvent
 from swimring.placement import RingHistory
-from swimring.testing.network.packet_faults import PacketKind
+from swimring.testing.world.network.packet_faults import PacketKind
 
 
 def context_of(one):

@@ -23,8 +23,8 @@ from swimring.ownership.rebalancing import single_transfer
 from swimring.placement import ring_history
 from swimring.state import DEFAULT_CAPACITY, StateCopy, copy_table
 from swimring.testing import dice, open_sim_cluster, run_simulation
-from swimring.testing.clusters import time_skipper
-from swimring.testing.runtime.task_gate import belonging_to
+from swimring.testing.simulated import time_skipper
+from swimring.testing.world.runtime.task_gate import belonging_to
 from tests.support.claims.oracle import ClaimOracle, context_of
 from tests.support.state.slow_transfers import count_memory, count_parcels, shrink_parcels
 

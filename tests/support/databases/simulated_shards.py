@@ -15,7 +15,7 @@ import trio
 
 from swimring.storage import Due, Portion
 from swimring.storage.builtin import DUE_WITHIN
-from swimring.testing.storage.database import SimulatedStorage
+from swimring.testing.world.storage.database import SimulatedStorage
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from swimring.identity import Fence
     from swimring.state import StateKey
     from swimring.storage import Page, Row, Save, Selection, Span, Take
-    from swimring.testing.storage.database import SimulatedDatabase
+    from swimring.testing.world.storage.database import SimulatedDatabase
 
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from swimring.identity import Address, NodeId
 from swimring.instrument import Instrument, Instruments
 from swimring.swim import Metadata, Profile, Summary
 from swimring.testing import SimulatedNetwork, dice, open_simulated_network
-from swimring.testing.runtime.task_gate import TaskGate, belonging_to
+from swimring.testing.world.runtime.task_gate import TaskGate, belonging_to
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence

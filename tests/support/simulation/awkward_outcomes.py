@@ -9,7 +9,7 @@ import trio
 
 from swimring import InvalidRequest, Overloaded
 from swimring.errors import StreamReset
-from swimring.testing.runtime.killed_tasks import raise_cancelled
+from swimring.testing.world.runtime.killed_tasks import raise_cancelled
 
 
 class BrokenText(RuntimeError):

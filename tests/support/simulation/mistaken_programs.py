@@ -14,7 +14,7 @@ import trio
 from swimring import Channel, Instrument, Reminder, Reply, Request, Service, upgrade
 from swimring.codec import register
 from swimring.recipes import Cache, Schedule, Step, WorkflowRun, Workflows
-from swimring.testing.runtime.task_gate import current_host
+from swimring.testing.world.runtime.task_gate import current_host
 from tests.support.simulation.awkward_outcomes import OUTCOMES
 from tests.support.simulation.supervisor import KILLED_AFTER
 

@@ -12,8 +12,8 @@ from swimring.node import Node, open_node
 from swimring.service import Request, Service
 from swimring.swim import Status
 from swimring.testing import SimulatedNetwork, open_simulated_network
-from swimring.testing.runtime.killed_tasks import kill_tasks, living_tasks
-from swimring.testing.runtime.task_gate import belonging_to, host_of
+from swimring.testing.world.runtime.killed_tasks import kill_tasks, living_tasks
+from swimring.testing.world.runtime.task_gate import belonging_to, host_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from swimring.testing import SweepSummary
-from swimring.testing.runtime.sweep_summary import collected_in
+from swimring.testing.world.runtime.sweep_summary import collected_in
 
 
 def _function_of(item):

@@ -12,7 +12,7 @@ import trio
 from swimring.cli import main
 from swimring.cli.entrypoint import INTERRUPTED
 from swimring.testing import allow
-from swimring.testing.runtime.task_gate import belonging_to
+from swimring.testing.world.runtime.task_gate import belonging_to
 
 
 async def run_simulated(arguments, *, interrupt_after=600.0):

@@ -13,7 +13,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from swimring.testing import Latency, open_sim_cluster
+from swimring.testing import Latency, SimulatedDatabase, open_sim_cluster
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -35,5 +35,5 @@ def open_cluster_without_jitter() -> AbstractAsyncContextManager[SimCluster]:
     One more packet or task in either source would shift all later draws, and calls that race would get other results.
     """
     keep_task_order()
-    importlib.import_module("swimring.testing.storage.database")._DEFAULT_LATENCY = _INSTANT
+    importlib.import_module(SimulatedDatabase.__module__)._DEFAULT_LATENCY = _INSTANT
     return open_sim_cluster(rules=(), latency=_INSTANT)

@@ -20,7 +20,7 @@ from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple, TypeAlias
 
 from swimring.errors import ConfigError
-from swimring.testing.runtime.fault_points import SAVE
+from swimring.testing.world.runtime.fault_points import SAVE
 
 # The beginnings of the names of points. The other points are a line of the user ("at pay+3", "after pay+3"), a commit
 # ("before a commit of orders", which `SAVE` begins, or "after ...") and a handler's end ("at the answer of shop pay").

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Hashable
 
     from swimring.calls import OutgoingCall
-    from swimring.testing.runtime.fault_points import Lines
+    from swimring.testing.world.runtime.fault_points import Lines
 
     from .faults import PointFault
 

@@ -12,7 +12,7 @@ from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.background_work import rivals_at
 from swimring.testing.exploration.search.faults import Kind, PointFault
 from swimring.testing.exploration.search.script import Action, Caller, Waiting
-from swimring.testing.runtime.fault_points import describe_lines
+from swimring.testing.world.runtime.fault_points import describe_lines
 
 from .passages import MOST_PASSAGES, read_only_steps
 from .trial_kind import TrialKind
