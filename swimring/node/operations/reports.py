@@ -15,6 +15,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from itertools import islice
@@ -24,7 +25,7 @@ import trio
 
 from swimring._internal.commands import MOST_REPORTED, NAMESPACE
 from swimring._internal.key_lines import key_to_json, to_key
-from swimring.errors import SwimringError
+from swimring.errors import StateUnavailable, SwimringError
 from swimring.service import SentCall
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from swimring.identity import Key
     from swimring.ownership import HandOff, Ownership
+    from swimring.ownership.commands.failing_work import FailingReminder
     from swimring.ownership.sent_calls.waiting_lines import WaitingLine
     from swimring.placement import Tracking
     from swimring.rpc import Pool, RunningCall
@@ -46,10 +48,13 @@ Report: TypeAlias = "Callable[[Mapping[str, Any]], object]"
 MOST_KEYS: Final = 50
 """The most open keys in one report, and the most tracked keys."""
 MOST_TURNS: Final = 10
+_ROWS_WITHIN: Final = 1.0
+"""Seconds that a report waits for the rows of a service. The dashboard waits twice as long for the report."""
 
 # Names of parts. Their prefix keeps them apart from those that programs add.
 TURNS: Final = "swimring.turns"
 SENT_CALLS: Final = "swimring.sent_calls"
+FAILING_WORK: Final = "swimring.failing_work"
 COPY: Final = "swimring.copy"
 CONNECTIONS: Final = "swimring.connections"
 
@@ -146,12 +151,76 @@ def describe_turns(ownership: Ownership, of: Mapping[str, Any]) -> list[dict[str
 def describe_sent_calls(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any]:
     """Return the lines of sent calls that ``of`` selects by their sender: first the full ones, then those that fail."""
     senders, lines = ownership.waiting_lines.find(partial(_selects, of))
-    listed = heapq.nlargest(MOST_REPORTED, lines, key=lambda line: (line.is_full, line.first.failures > 0, line.age))
+    listed = _describe_lines(lines)
     return {
-        "lines": [_describe_line(line) for line in listed],
+        "lines": listed,
         "unlisted_lines": len(lines) - len(listed),
         "unlisted_senders": senders - len({line.sender for line in lines}),
     }
+
+
+def describe_failing_work(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the failing reminders in the selected keys on this node, and the lines that `SENT_CALLS` lacks."""
+    work = ownership.failing_work
+    keys = [state_key for state_key in work.keys if _selects(of, *state_key)]
+    _, lines = ownership.waiting_lines.find(partial(_selects, of), owned=False)
+    return {
+        **_describe_work([failing for state_key in keys[:MOST_KEYS] for failing in work.of_key(state_key)], lines),
+        "unlisted_keys": len(keys[MOST_KEYS:]),
+        "durable": work.services_with_rows,
+    }
+
+
+async def describe_failing_rows(ownership: Ownership, services: list[object]) -> dict[str, Any]:
+    """Return the same for the due rows of ``services``, and the names of those whose rows were ``read``."""
+    work = ownership.failing_work
+    reminders: list[FailingReminder] = []
+    lines: list[WaitingLine] = []
+    read: dict[str, bool] = {}
+
+    async def add_rows(service: str) -> None:
+        with trio.move_on_after(_ROWS_WITHIN), suppress(StateUnavailable):
+            copies, has_more = await work.read_rows(service)
+            read[service] = not has_more
+            for copy in copies:
+                reminders.extend(work.of_row(copy))
+                lines.extend(ownership.waiting_lines.lines_of(copy.state_key, copy.reminders))
+
+    async with trio.open_nursery() as nursery:
+        for service in work.services_with_rows:
+            if service in services:
+                nursery.start_soon(add_rows, service)
+    return {**_describe_work(reminders, lines), "read": read}
+
+
+def _describe_work(reminders: list[FailingReminder], lines: list[WaitingLine]) -> dict[str, Any]:
+    listed = heapq.nlargest(
+        MOST_REPORTED, reminders, key=lambda each: (each.reminder.is_parked, each.reminder.failures)
+    )
+    return {
+        "reminders": [_describe_failing(failing) for failing in listed],
+        "unlisted_reminders": len(reminders) - len(listed),
+        "lines": _describe_lines(lines),
+    }
+
+
+def _describe_failing(failing: FailingReminder) -> dict[str, Any]:
+    service, key = failing.state_key
+    reminder = failing.reminder
+    return {
+        "ns": service,
+        "key": key_to_json(to_key(key)),
+        "name": reminder.name,
+        "id": reminder.id,
+        "failures": reminder.failures,
+        "error": reminder.error,
+        "is_parked": reminder.is_parked,
+    }
+
+
+def _describe_lines(lines: list[WaitingLine]) -> list[dict[str, Any]]:
+    listed = heapq.nlargest(MOST_REPORTED, lines, key=lambda line: (line.is_full, line.first.failures > 0, line.age))
+    return [_describe_line(line) for line in listed]
 
 
 def _describe_line(line: WaitingLine) -> dict[str, Any]:
