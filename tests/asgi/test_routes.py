@@ -381,7 +381,7 @@ async def test_planted_bug_a_given_field_stays_in_the_body(network, monkeypatch)
     monkeypatch.setattr(
         handler_fields.HandlerFields,
         "__init__",
-        lambda self, endpoint, given, **more: begin(self, endpoint, {}, **more),
+        lambda self, endpoint, operation, given, **more: begin(self, endpoint, operation, {}, **more),
     )
     with pytest.raises(AssertionError, match="the client has chosen"):
         await take_the_user_from_the_server(network)

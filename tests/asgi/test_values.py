@@ -24,6 +24,7 @@ from typing_extensions import TypedDict
 
 from swimring import Channel, Converted, Request, Service, Stored, asgi, upgrade
 from swimring.asgi.generated_routes import handler_fields
+from swimring.asgi.generated_routes.operation import Operation
 from swimring.codec.values import json_values
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.values.changed_wallets import to_cents, to_euros
@@ -387,7 +388,7 @@ async def test_the_routes_are_searched_once_for_all_unknown_fields_of_a_url(netw
 
 def test_fastapi_gets_only_the_first_mistakes_of_a_body():
     (endpoint, *_) = Echo({"models": list[Filter]}).service.public_endpoints
-    body = pydantic.TypeAdapter(handler_fields.HandlerFields(endpoint, {}).as_one_type())
+    body = pydantic.TypeAdapter(handler_fields.HandlerFields(endpoint, Operation.generated(endpoint), {}).as_one_type())
     with pytest.raises(pydantic.ValidationError) as refused:
         body.validate_python({"value": [{}] * 1000})
     assert refused.value.error_count() == 20

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from swimring.identity import Key
     from swimring.service import ChannelCall, ChannelEndpoint
 
+    from .operation import Operation
+
 MAX_MESSAGE: Final = 1024 * 1024
 """Characters of a message of the client, unless ``--websocket-max-size`` allows more."""
 MAX_AHEAD: Final = 4 * MAX_MESSAGE
@@ -142,19 +144,24 @@ class ChannelRoute:
     """
 
     def __init__(
-        self, endpoint: ChannelEndpoint[..., Any, Any, Any], given: Mapping[str, Callable[..., Any]], within: float
+        self,
+        endpoint: ChannelEndpoint[..., Any, Any, Any],
+        operation: Operation,
+        given: Mapping[str, Callable[..., Any]],
+        within: float,
     ) -> None:
         """Make the function of the route.
 
         Args:
             endpoint: the handler.
+            operation: its path.
             given: the dependencies of FastAPI that supply some of its arguments. The client puts the others in the URL.
             within: the seconds for which the buffer may stay full.
         """
         self._endpoint = endpoint
         self._within = within
-        self.fields = HandlerFields(endpoint, given)
-        self._query = TypeAdapter[dict[str, Any]](self.fields.as_one_type(in_url=True))
+        self.fields = HandlerFields(endpoint, operation, given)
+        self._url = TypeAdapter[dict[str, Any]](self.fields.as_one_type(in_url=True))
         received: Any = Annotated[JsonType(endpoint.signature.receives).annotation, FirstMistakes]
         self._received = TypeAdapter[Any](received)
         self._item = JsonType(endpoint.signature.items)
@@ -172,11 +179,10 @@ class ChannelRoute:
         key = self.fields.read_key(socket, arguments)
         given = self.fields.read_given(arguments)
         await socket.accept()
-        query = socket.query_params
-        wrong = self.fields.check_query(socket, (*self.fields.key_in_url, *self.fields.of_client))
+        wrong = self.fields.check_url(socket, self.fields.in_query)
         fields = {}
         try:
-            fields = self._query.validate_python({name: query[name] for name in self.fields.of_client if name in query})
+            fields = self._url.validate_python(self.fields.texts_in_url(socket))
         except ValidationError as error:
             wrong += mistakes(error.errors())
         if wrong:

@@ -6,6 +6,7 @@ import json
 import re
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote
 
 import anyio
 
@@ -150,7 +151,7 @@ class RunningProgram:
         named = {"host": "test"} | {name.replace("_", "-"): value for name, value in headers.items() if value}
         return {
             "type": kind, "asgi": {"version": "3.0"}, "http_version": "1.1", "scheme": "http",
-            "path": path, "raw_path": path.encode(), "query_string": query.encode(), "root_path": "",
+            "path": unquote(path), "raw_path": path.encode(), "query_string": query.encode(), "root_path": "",
             "headers": [(name.encode(), value.encode()) for name, value in named.items()],
             "client": ("127.0.0.1", 1), "server": ("127.0.0.1", 80), "state": self._state.copy(),
             "extensions": {"websocket.http.response": {}},

@@ -1,0 +1,90 @@
+"""The method, the path and the status of a handler's route, which OpenAPI calls an *operation*."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Self
+
+from starlette.convertors import CONVERTOR_TYPES
+from starlette.routing import PARAM_REGEX
+
+from swimring.errors import ConfigError
+from swimring.service import Endpoint
+
+if TYPE_CHECKING:
+    from swimring.service import BaseEndpoint
+
+BODY_METHODS: Final = frozenset({"POST", "PUT", "PATCH"})
+EMPTY_STATUSES: Final = frozenset({204, 205, 304})
+"""The statuses whose answers have no body (RFC 9110)."""
+_FORM: Final = re.compile(r"(GET|POST|PUT|PATCH|DELETE) (/[^\s?#]*)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """Where a handler answers. A WebSocket has the method of its handshake, which is GET."""
+
+    method: str
+    path: str
+    status: int = 200
+    """That of a call that has returned."""
+    is_chosen: bool = False
+    """Whether the program has chosen the path."""
+
+    @classmethod
+    def generated(cls, handler: BaseEndpoint[...]) -> Self:
+        """Return the operation that `routes` gives to ``handler``."""
+        method = "POST" if isinstance(handler, Endpoint) else "GET"
+        return cls(method=method, path=f"/{handler.service}/{handler.cmd}")
+
+    @classmethod
+    def chosen(cls, text: str, handler: BaseEndpoint[...], status: int) -> Self:
+        """Read a text such as ``"GET /tabs/{key}"``.
+
+        Raises:
+            ConfigError: it is malformed, or the method or the status does not suit ``handler``.
+        """
+        if not isinstance(text, str) or (found := _FORM.fullmatch(text)) is None:
+            allowed = "GET, POST, PUT, PATCH or DELETE, and a path without a query, such as 'GET /tabs/{key}'"
+            raise ConfigError("route", text, allowed)
+        operation = cls(method=found[1], path=found[2], status=status, is_chosen=True)
+        operation._check_path()
+        operation._check_handler(handler)
+        return operation
+
+    def __str__(self) -> str:
+        return f"{self.method} {self.path}"
+
+    @property
+    def has_body(self) -> bool:
+        """Whether the arguments outside the path come in a body, and not in the query."""
+        return self.method in BODY_METHODS
+
+    @property
+    def parameters(self) -> list[str]:
+        """The names in the braces of the path."""
+        return [name for name, _ in PARAM_REGEX.findall(self.path)]
+
+    def _check_path(self) -> None:
+        if not {"{", "}"}.isdisjoint(PARAM_REGEX.sub("", self.path)):
+            raise ConfigError("route", str(self), "braces enclose the name of a parameter, as in {key}")
+        names = self.parameters
+        for name, convertor in PARAM_REGEX.findall(self.path):
+            if names.count(name) > 1:
+                raise ConfigError(str(self), f"{name} twice", "each parameter stands once in a path")
+            if convertor and convertor[1:] not in CONVERTOR_TYPES:
+                raise ConfigError(str(self), convertor[1:], f"a convertor of Starlette: {', '.join(CONVERTOR_TYPES)}")
+
+    def _check_handler(self, handler: BaseEndpoint[...]) -> None:
+        if not isinstance(handler, Endpoint):
+            if (self.method, self.status) != ("GET", 200):
+                raise ConfigError(str(self), str(handler), "an event stream or a WebSocket takes GET, and no status")
+            return
+        if self.method == "GET" and not (handler.idempotent or handler.shared):
+            allowed = "browsers and proxies repeat a GET. Use POST, or add idempotent=True if the handler only reads"
+            raise ConfigError(str(self), str(handler), allowed)
+        if not (isinstance(self.status, int) and 200 <= self.status < 300):
+            raise ConfigError("status", self.status, "from 200 to 299")
+        if self.status in EMPTY_STATUSES and handler.signature.result not in (None, type(None)):
+            raise ConfigError("status", self.status, f"that answer has no body, so {handler} has to declare -> None")
