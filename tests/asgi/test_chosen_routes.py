@@ -106,10 +106,10 @@ def way(request):
 
 
 @asynccontextmanager
-async def served(network, *routers, dependencies=(), prefix=""):
+async def served(network, *routers, **of_inclusion):
     web = FastAPI(lifespan=asgi.lifespan(app, cluster="test", network=network.at("a"), host=network.host("a")))
     for each in routers:
-        web.include_router(each, dependencies=dependencies, prefix=prefix)
+        web.include_router(each, **of_inclusion)
     async with running_program(web) as running:
         with trio.fail_after(120):
             yield running
@@ -201,6 +201,18 @@ async def test_an_idempotency_key_covers_the_arguments_in_the_url(network, way):
             assert (await web.fetch("DELETE", "/tabs/t/drinks/0", idempotency_key="b")).status == 204
         assert (await web.fetch("DELETE", "/tabs/t/drinks/1", idempotency_key="b")).status == 400
         assert (await web.fetch("GET", "/tabs/t")).json == {"drinks": ["tea", "tea"]}
+
+
+@pytest.mark.parametrize(("of_program", "most"), [(1000, 1000), (2_000_000, 1024 * 1024), (None, 1024 * 1024)])
+@simulated
+async def test_the_smaller_limit_of_a_body_holds_and_is_named_in_json(network, of_program, most):
+    routers = asgi.route("POST /notes/{topic}", note), asgi.routes(note)
+    async with served(network, *routers, max_body_size=of_program) as web:
+        for url, fields in ("/notes/a", {}), ("/tabs/note", {"topic": "a"}):
+            assert (await web.post(url, fields | {"text": "x" * 900})).status == 200
+            for size in most, 3_000_000:
+                refused = await web.post(url, fields | {"text": "x" * size}, content_length=str(size + 12))
+                assert (refused.status, refused.json) == (413, {"detail": f"the body has at most {most} bytes"})
 
 
 @simulated

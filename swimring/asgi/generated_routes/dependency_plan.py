@@ -108,6 +108,8 @@ def plan_for(route: APIRoute, scope: Scope) -> DependencyPlan | None:
     if "fastapi.telemetry" in scope or "starlette.max_body_size" in scope:
         return None
     try:
+        if inclusion.max_body_size is not None:  # that of a router is not in the scope yet
+            return None
         dependant = inclusion.dependant
         # Tests override dependencies at any time, and monitoring libraries wrap the function of a route.
         if inclusion.dependency_overrides_provider.dependency_overrides or dependant.call is not route.endpoint:

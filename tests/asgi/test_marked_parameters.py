@@ -1,0 +1,94 @@
+"""A handler's parameter that FastAPI would fill on the server never comes from the client."""
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Annotated
+
+import pytest
+from fastapi import Cookie, Depends, FastAPI, Header, HTTPException, Security
+
+from swimring import Channel, ConfigError, Request, Service, asgi
+from tests.support.simulation.simulated_nodes import simulated
+from tests.support.web.asgi_program import running_program
+
+
+async def signed_in(session: Annotated[str, Cookie()] = "") -> str:
+    if not session:
+        raise HTTPException(401)
+    return session
+
+
+@dataclass
+class Paging:
+    size: int = 10
+
+
+@dataclass
+class Visitor:
+    role: Annotated[str, Header()]
+
+
+type Me = Annotated[str, Security(signed_in)]
+type SignedIn[T] = Annotated[T, Depends(signed_in)]
+
+
+async def annotated(request: Request, me: Annotated[str, Depends(signed_in)]) -> str:
+    return me
+
+
+async def as_default(request: Request, me: str = Depends(signed_in)) -> str:
+    return me
+
+
+async def aliased(request: Request, me: Me) -> str:
+    return me
+
+
+async def generic(request: Request, me: SignedIn[str]) -> str:
+    return me
+
+
+async def of_header(request: Request, me: Annotated[str, Header()]) -> None: ...
+
+
+async def of_cookie(request: Request, me: Annotated[str, Cookie()] = "") -> None: ...
+
+
+async def in_class(request: Request, me: Annotated[Visitor, Depends()]) -> None: ...
+
+
+async def stream(request: Request, me: Me) -> AsyncIterator[str]:
+    yield me
+
+
+async def socket(channel: Channel[str, str], me: Me) -> None: ...
+
+
+async def paged(request: Request, paging: Annotated[Paging, Depends()]) -> int:
+    return paging.size
+
+
+@pytest.mark.parametrize(
+    "function", [annotated, as_default, aliased, generic, of_header, of_cookie, in_class, stream, socket]
+)
+def test_a_marked_parameter_is_refused_with_the_remedy(function):
+    handler = Service("office").on("report", idempotent=True)(function)
+    with pytest.raises(ConfigError, match=r"given=\{'me'"):
+        asgi.routes(handler)
+    for operation in "GET /report", "GET /report/{me}":
+        with pytest.raises(ConfigError, match=r"given=\{'me'"):
+            asgi.route(operation, handler)
+
+
+@pytest.mark.parametrize("function", [annotated, as_default, aliased, generic])
+@simulated
+async def test_with_the_remedy_the_server_decides_and_a_class_without_marks_stays_with_the_client(network, function):
+    app = Service("office")
+    web = FastAPI(lifespan=asgi.lifespan(app, cluster="test", network=network.at("a"), host=network.host("a")))
+    web.include_router(asgi.routes(app.on("report")(function), given={"me": signed_in}))
+    web.include_router(asgi.routes(app.on("paged")(paged)))
+    async with running_program(web) as running:
+        assert (await running.post("/office/report", {}, cookie="session=bob")).json == "bob"
+        assert (await running.post("/office/report", {"me": "ada"}, cookie="session=bob")).status == 422
+        assert (await running.post("/office/report", {"me": "ada"})).status == 401
+        assert (await running.post("/office/paged", {"paging": {"size": 3}})).json == 3
