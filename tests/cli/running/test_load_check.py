@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from swimring.cli.running.load_check import _check_web
+from swimring.cli.running.load_check import _check_rest
 
 MISTAKES = ["(", "import nowhere_at_all", "wbe", "open('missing.html')", "raise RuntimeError", "web = 5"]
 CONFLICTS = [
@@ -21,7 +21,7 @@ def test_a_lock_that_the_only_node_holds_stops_no_reload_but_a_mistake_does(sour
     (tmp_path / "checked_pages.py").write_text(source)
     target = f"{tmp_path}/checked_pages.py:web"
     try:
-        assert bool(_check_web(target, is_shared=False)) == (source in MISTAKES)
-        assert _check_web(target, is_shared=True)
+        assert bool(_check_rest(target, target, is_shared=False)) == (source in MISTAKES)
+        assert _check_rest(target, target, is_shared=True)
     finally:
         sys.modules.pop("checked_pages", None)
