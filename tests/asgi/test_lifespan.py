@@ -274,3 +274,33 @@ async def test_sigterm_cuts_no_request_that_a_server_finishes_before_it_ends() -
                 assert node_of(program).ready
                 finish.set()
                 assert b"".join([chunk async for chunk in stream]).endswith(b'"finished"')
+
+
+@pytest.mark.parametrize("has_node", [True, False], ids=["node", "client"])
+@pytest.mark.parametrize("ends", [True, False], ids=["request ends", "request hangs"])
+async def test_a_stopping_hypercorn_keeps_the_lifespan_until_its_requests_end_or_are_cancelled(
+    has_node: bool, ends: bool
+) -> None:
+    config, stop, finish = quiet_config(), trio.Event(), trio.Event()
+    config.graceful_timeout = HANGS if ends else 0.05
+    async with open_node(SHOP.service, name="far", listen="127.0.0.1:0", join=["127.0.0.1:1"]) as far:
+        program = lone_program() if has_node else web_program(asgi.client_lifespan(far.me.address))
+
+        @program.get("/slow")
+        async def slow(mesh: Annotated[TypedCaller, Depends(asgi.mesh)]) -> str:
+            stop.set()
+            await finish.wait()
+            return await mesh.call(SHOP.where, "k1")
+
+        with trio.fail_after(HANGS):
+            async with trio.open_nursery() as nursery:
+                (url,) = await nursery.start(partial(serve, program, config, shutdown_trigger=stop.wait))
+                async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+                    await stream.send_all(b"GET /slow HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")
+                    await stop.wait()
+                    if ends:
+                        await trio.testing.wait_all_tasks_blocked(0.01)
+                        finish.set()
+                    received = b"".join([chunk async for chunk in stream])
+    assert received.endswith(b'"web"' if has_node else b'"far"') == ends
+    assert not has_node or "left" in repr(node_of(program))
