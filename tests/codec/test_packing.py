@@ -8,12 +8,14 @@ import subprocess
 import sys
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
+from typing import Any
 from uuid import UUID
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swimring import Service
 from swimring.codec import (
     as_cbor,
     decode,
@@ -22,6 +24,8 @@ from swimring.codec import (
     fingerprint,
     fingerprint_typed,
     pack,
+    pack_typed,
+    packing,
     round_trip,
     unpack,
 )
@@ -43,7 +47,7 @@ def outcome(write, read, value):
 
 
 def assert_alike(value):
-    assert outcome(pack, unpack, value) == outcome(encode, decode, value)
+    assert outcome(pack, unpack, value) == outcome(pack_typed, unpack, value) == outcome(encode, decode, value)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +63,7 @@ def assert_alike(value):
     ids=parameter_id,
 )
 def test_the_bytes_are_those_of_the_specification(value, data):
-    assert pack(value) == data
+    assert pack(value) == pack_typed(value) == data
     assert unpack(data) == value
 
 
@@ -188,3 +192,29 @@ def test_the_quicker_ways_to_write_and_to_copy_agree_with_cbor():
             assert repr(round_trip(value)) == expected[1]
     with pytest.raises(LocalProtocolError, match="nested deeper"):
         encode_typed(nested(1, 33))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hint", "has_middleware", "typed"), [(Decimal, False, 2), (Decimal, True, 1), (Any, False, 0)]
+)
+async def test_only_values_that_the_program_cannot_reach_are_packed_in_one_pass(
+    cluster, monkeypatch, hint, has_middleware, typed
+):
+    async def echo(request, prices):
+        return prices
+
+    async def pass_on(request, call_next):
+        return await call_next(request)
+
+    def pack_padded(value, default, options):
+        hooks.append(default)
+        return original(value, default, options)
+
+    echo.__annotations__ = {"prices": list[hint], "return": list[hint]}
+    app, prices, hooks, original = Service("s"), [Decimal("1.50")], [], packing._pack_padded
+    endpoint = app.on("echo")(echo)
+    (only,) = await cluster.start(1, app, middleware=[pass_on] * has_middleware)
+    monkeypatch.setattr(packing, "_pack_padded", pack_padded)
+    assert await only.node.call(endpoint, "k", prices) == prices
+    assert hooks.count(packing._pack_scalar) == typed

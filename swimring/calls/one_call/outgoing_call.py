@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from swimring.calls.streams.stream_sources import NO_STREAMS
 from swimring.calls.tasks.call_scopes import CallScopes
-from swimring.codec import as_cbor, pack, unpack
+from swimring.codec import as_cbor, pack, pack_typed, unpack
 from swimring.errors import LocalProtocolError
 from swimring.mux import CallState, FastCall, encode_fields, join_message, split_message
 
@@ -239,6 +239,12 @@ def deadline_to_send(call: OutgoingCall, event_loop: EventLoop) -> float:
     return event_loop.deadline()
 
 
+class TypedMessage(dict[str, Any]):
+    """A message whose fields share no part with the program, so that `pack_typed` may write them."""
+
+    __slots__ = ()
+
+
 class NotedMessage(dict[str, Any]):
     """A message with the `RareOptions.input_note` of its call. ``message | more`` keeps the note."""
 
@@ -276,12 +282,13 @@ def outgoing(
         if type(message) is EncodedMessage:
             call.body = message.body
             call.relies = idempotent  # only a caller that has the handler's declaration makes such a message
-    elif key is not None:  # no pattern has to match its fields here, so a call that waits holds only their bytes
+    elif (is_typed := type(message) is TypedMessage) or key is not None:
         try:
-            call.body = pack(fields)
+            call.body = pack_typed(fields) if is_typed else pack(fields)
         except LocalProtocolError:  # `packed` raises it again, when the call is counted and traced
             return call
-        call.fields = None
+        if key is not None:  # no pattern has to match its fields here, so a call that waits holds only their bytes
+            call.fields = None
     return call
 
 
