@@ -34,6 +34,7 @@ from swimring.recipes import Workflows
 from swimring.recipes.workflows.run_state import RunState
 from swimring.service import Endpoint
 from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, STORED_ERROR, read_reminders
+from swimring.state.stamps import without_stamp
 
 from .state import Prefix, read_export, read_service
 from .state_client import StateClient
@@ -236,7 +237,7 @@ class _Trial:
             if owned is not None and name in owned.record_kinds:
                 with self._trying(f"{location}, record {id_!r} of {name}"):
                     form = owned.record_kinds[name].form
-                    record, unknown = form.restore(value)
+                    record, unknown = form.restore(without_stamp(value))
                     form.dump(record, unknown)
                     if owned.record_checks:
                         loaded[id_] = record
