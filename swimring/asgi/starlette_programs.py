@@ -12,6 +12,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Host, Mount, Router
 
 from swimring import errors
+from swimring._internal.error_codes import ErrorCode, code_of
 from swimring._internal.nested_errors import single_error
 
 if TYPE_CHECKING:
@@ -65,12 +66,14 @@ def programs_in(
 
 
 async def _answer_uncaught(_request: Request, error: Exception) -> Response:
-    """Answer for a route of the program. Only an error that says that the cluster gave no answer is no 500.
+    """Answer for a route of the program. It is a 500, unless the cluster gave no answer or refused a changed retry.
 
     Whether a wrong argument or a missing key is the client's mistake, only the route knows. And the route may have made
     other calls before, so it never answers 429 or 503, which invite a client to repeat its request.
     """
     cause = single_error(error)
+    if isinstance(cause, errors.InvalidRequest) and code_of(cause) is ErrorCode.PLACE_TAKEN:
+        return PlainTextResponse(cause.reason, HTTPStatus.BAD_REQUEST.value)
     is_timeout = type(cause) is TimeoutError and cause.errno is None
     # A program on asyncio does not import Trio, which has `TooSlowError`.
     if is_timeout or isinstance(cause, errors.DeadlineExceeded) or type(cause).__name__ == "TooSlowError":

@@ -28,7 +28,7 @@ async def test_a_retried_request_counts_once_only_if_its_route_passes_the_header
     assert [(await site.post(path, idempotency_key="4711")).json for _ in range(2)] == counts
 
 
-@pytest.mark.parametrize(("has_suffix", "adds_time", "cups"), [(False, False, 1), (True, False, 2), (True, True, 4)])
+@pytest.mark.parametrize(("has_suffix", "adds_time", "cups"), [(False, False, 1), (True, False, 2), (True, True, 2)])
 async def test_the_calls_of_a_route_need_own_names_and_lasting_arguments(cluster, has_suffix, adds_time, cups):
     app, web = Service("tabs"), FastAPI()
     tabs = app.own_keys(list[float], durable=True)
