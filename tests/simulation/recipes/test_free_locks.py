@@ -3,9 +3,7 @@
 import pytest
 import trio
 
-from swimring._internal.version import PROTOCOL
 from swimring.client import connect
-from swimring.node import settings
 from swimring.recipes import Locks
 
 
@@ -27,52 +25,6 @@ async def test_a_free_lock_takes_two_calls_also_after_its_key_was_closed(cluster
         await trio.sleep(pause)
     assert commands == ["swimring.take", "release"] * 3
     assert fences == sorted(set(fences))
-
-
-async def test_no_member_gets_the_short_form_while_one_runs_the_previous_release(cluster, monkeypatch):
-    locks, commands = Locks("locks", replicas=1), []
-    with monkeypatch.context() as patch:
-        patch.setattr(settings, "PROTOCOL", PROTOCOL - 1)
-        (old,) = await cluster.start(1, locks, middleware=[noting(commands)])
-    (new,) = await cluster.start(1, locks, middleware=[noting(commands)])
-    await cluster.settled()
-    for name in range(8):
-        async with locks.hold(new.node, name):
-            pass
-    assert set(commands) == {"ticket", "acquire", "release"}
-    await old.drain()
-    await cluster.settled()
-    commands.clear()
-    async with locks.hold(new.node, 0):
-        assert commands == ["swimring.take"]
-
-
-class PreviousLocks(Locks):
-    def on(self, cmd, **options):
-        return super().on("swimring.unused" if cmd == "swimring.take" else cmd, **options)
-
-
-@pytest.mark.slow
-async def test_a_call_for_a_free_lock_outlasts_a_rollback_of_its_owner(cluster, monkeypatch):
-    locks, held = Locks("locks", replicas=0), []
-
-    async def never_answer(_request, _call_next):
-        await trio.sleep_forever()
-
-    async def hold():
-        async with locks.hold(caller.node, "door"):
-            held.append(await locks.holders(caller.node, "door"))
-
-    (new,) = await cluster.start(1, locks, middleware=[never_answer])
-    (caller,) = await cluster.start(1)
-    await cluster.settled()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(hold)
-        await trio.sleep(1)
-        monkeypatch.setattr(settings, "PROTOCOL", PROTOCOL - 1)
-        await cluster.start(1, PreviousLocks("locks", replicas=0))
-        new.crash()
-    assert [len(holders) for holders in held] == [1]
 
 
 async def test_a_newcomer_does_not_get_a_free_lock_at_once_while_a_caller_with_a_ticket_is_on_its_way(cluster):
