@@ -19,7 +19,7 @@ from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
 from swimring.errors import ConfigError, RemoteProtocolError
 
-from .reminders import MAX_REMINDERS, OF_OUTBOX, StoredReminder
+from .reminders import OF_OUTBOX, StoredReminder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -72,18 +72,9 @@ def read_mark(wire: object) -> Mark:
     raise RemoteProtocolError("malformed mark of records")
 
 
-def loses_mark(reminders: Reminders, mark: Mark | None) -> bool:
-    """Return whether the mark alone would take a row beyond `MAX_REMINDERS`, which release 0.16 does not read.
-
-    A key with records is held below that, unless it uses its reserve. A key with only receipts is not, because released
-    programs may set that many: it loses the name of its receipts, which then count as unknown.
-    """
-    return len(reminders) == MAX_REMINDERS and mark is not None and not mark.life
-
-
 def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminders:
     """Return the reminders to store."""
-    if mark is None or loses_mark(reminders, mark):
+    if mark is None:
         return reminders
     return *reminders, StoredReminder(name=_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
 

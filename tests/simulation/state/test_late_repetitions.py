@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
@@ -334,8 +334,8 @@ async def test_a_node_without_the_table_warns_once_and_follows_the_rule_for_keys
     assert len(events(caplog, "once.no_receipts")) == 1
 
 
-@pytest.mark.parametrize(("failures", "warnings"), [(3, 0), (1_000, 1)], ids=["passing", "lasting"])
-async def test_only_a_lasting_error_at_the_start_leaves_a_node_without_receipts(cluster, caplog, failures, warnings):
+@pytest.mark.parametrize("failures", [3, 1_000], ids=["passing", "lasting"])
+async def test_a_builtin_storage_that_cannot_get_its_table_stops_the_start(cluster, caplog, failures):
     shop, storage = Shop(), cluster.database.connect("n1")
     errors = [StorageError(storage.name, "the connection was lost")] * failures
 
@@ -344,9 +344,9 @@ async def test_only_a_lasting_error_at_the_start_leaves_a_node_without_receipts(
             raise errors.pop()
 
     storage.prepare_records = prepare_records
-    (one,) = await cluster.start(1, shop.wallets, storage=storage)
-    await one.node.repeated_as("order", age=0).call(shop.debit, "ada", 100)
-    assert len(events(caplog, "once.no_receipts")) == warnings
+    with pytest.raises(StorageError, match="connection was lost") if failures > 3 else nullcontext():
+        await cluster.start(1, shop.wallets, storage=storage)
+    assert events(caplog, "once.no_receipts") == []
 
 
 async def test_what_a_node_without_receipts_has_dropped_is_unknown_until_that_is_long_ago(cluster):

@@ -199,13 +199,13 @@ async def test_two_calls_cannot_pass_the_limit_of_reminders_together(cluster):
     assert await node.call(shows.hold, "opera", 1, 2) == MAX_REMINDERS + 1  # replacing one is still allowed
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_a_key_warns_when_its_reminders_leave_no_space_for_its_receipts(cluster, caplog):
+async def test_a_key_that_is_full_of_reminders_keeps_its_receipts(cluster):
     shows = Shows(durable=True)
     [only] = await cluster.start(1, shows.app)
-    await only.node.repeated_as("first", age=0).call(shows.hold, "opera", 1, 2)
+    first = await only.node.repeated_as("first").call(shows.hold, "opera", 1, 2)
     await trio.sleep(100)
     await only.node.call(shows.hold, "opera", 2, MAX_REMINDERS)
-    assert "once.no_receipts" not in events(caplog)
     await only.node.call(shows.hold, "opera", 2001, 2002)
-    assert "once.no_receipts" in events(caplog)
+    only.crash()
+    node = await only.restart()
+    assert await node.repeated_as("first").call(shows.hold, "opera", 1, 2) == first
