@@ -79,7 +79,8 @@ def check(
             raise ConfigError("app", app, allowed)
         for name in (service.name for service in services):
             if name in mesh.services:  # also one without own_keys, which may have had them
-                await read_service(StateClient(mesh, within=client.within), name, trial.take, prefix=prefix)
+                ask = StateClient(mesh, within=client.within)
+                await read_service(ask, name, trial.take, prefix=prefix, needs_snapshot=False)
             elif name in with_state:
                 report(f"swimring: {name} is not checked, because no member offers it")
 

@@ -1,6 +1,7 @@
 """An export has a key as of one checkpoint or fails, and an import replaces a key in one save or not at all."""
 
 import json
+import random
 
 import pytest
 import trio
@@ -24,9 +25,9 @@ def asking(node, before=None):
     return ask
 
 
-async def export(ask, key=b"k"):
+async def export(ask, key=b"k", **options):
     """Return the lines of a key, after their way through a file."""
-    exported = ExportedKey(key)
+    exported = ExportedKey(key, **options)
     try:
         await exported.read(ask, "chats")
         return [read_line(json.dumps(to_document(line))) for line in exported.lines()]
@@ -79,17 +80,14 @@ async def begin_anew(own, mine):
     await own.checkpoint()
 
 
-@pytest.mark.parametrize("change", [rewrite, begin_anew])
 @pytest.mark.parametrize("changes", [2, 100])
-def test_a_key_that_changes_by_more_than_appends_is_read_again_and_the_export_fails_if_that_does_not_end(
-    change, changes
-):
+def test_a_key_that_begins_anew_is_read_again_and_the_export_fails_if_that_does_not_end(changes):
     async def scenario(cluster, chats, node):
         await chats.run(node, "k", rewrite)
-        left = [change] * changes
+        left = [begin_anew] * changes
 
         async def disturb(message):
-            if message["cmd"] == "read_records" and left:
+            if message["cmd"] != "read_key" and left:
                 await chats.run(node, "k", left.pop())
 
         if changes == 2:
@@ -98,6 +96,35 @@ def test_a_key_that_changes_by_more_than_appends_is_read_again_and_the_export_fa
         else:
             with pytest.raises(CallError, match="the export is not complete"):
                 await export(asking(node, disturb))
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("needs_snapshot", [True, False])
+def test_a_key_that_changes_before_each_read_is_exported_as_of_its_state(seed, needs_snapshot, monkeypatch):
+    monkeypatch.setattr(record_transfer, "PAGE_ROWS", 5)
+    rng, records, versions = random.Random(seed), {}, {}
+
+    async def edit(own, mine):
+        for _ in range(4):
+            id_ = rng.choice([rng.randrange(20), f"event {rng.randrange(20)}"])
+            if rng.random() < 0.3:
+                mine.delete(id_)
+                records.pop(id_, None)
+            else:
+                records[id_] = f"{len(versions)}"
+                mine.put(id_, records[id_])
+        own.state.user = f"{len(versions)}"
+        versions[own.state.user] = dict(records)
+
+    async def scenario(cluster, chats, node):
+        for _ in range(10):
+            await chats.run(node, "k", edit)
+        lines = await export(asking(node, lambda _: chats.run(node, "k", edit)), needs_snapshot=needs_snapshot)
+        found = [(id_, decode(value)) for line in lines[:-1] for _, id_, value in line.records]
+        assert len(found) == len(dict(found)) == lines[-1].records.count > 10
+        if needs_snapshot:
+            assert dict(found) == versions[decode(lines[-1].state)["user"]]
 
     simulate(scenario)
 
