@@ -33,7 +33,7 @@ from swimring.mux import decode_failure
 from swimring.recipes import Workflows
 from swimring.recipes.workflows.run_state import RunState
 from swimring.service import Endpoint
-from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, STORED_ERROR, read_reminders
+from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, OVERFLOW, STORED_ERROR, read_reminders
 from swimring.state.stamps import without_stamp
 
 from .state import Prefix, read_export, read_service
@@ -210,7 +210,7 @@ class _Trial:
             with _as_in_a_call():
                 for with_records in owned.record_checks:
                     with_records(line.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
-        for name in sorted(self._records.keys() - owned.record_kinds.keys()):
+        for name in sorted(self._records.keys() - owned.record_kinds.keys() - {OVERFLOW}):
             self._add(f"{location}: the program does not declare its records {name}")
 
     def _try_reminders(self, service: Service, owned: OwnedKeys[Any], line: StateLine, location: str) -> None:

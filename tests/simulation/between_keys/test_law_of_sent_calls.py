@@ -61,13 +61,12 @@ class Relay:
             own.state.sent[route[0]] = number + 1
 
         async def fill(own, routes, size):
-            for _ in range(MAX_REMINDERS):
+            for _ in range(MAX_REMINDERS + 100):
                 try:
                     await send(own, next(routes), size)
                 except ConfigError:
                     return
-            with pytest.raises(ConfigError):
-                await send(own, next(routes), size)
+            assert place == "durable", "only such a key has an overflow"
 
         @app.on("begin", once=True, cancellable=True)
         async def begin(request: Request, routes: list[str], load: str) -> None:
@@ -144,9 +143,16 @@ async def test_each_accepted_call_arrives_once_and_in_order(cluster, place, shap
     await cluster.nothing_left()
 
 
-@pytest.mark.parametrize("place", PLACES)
-async def test_a_jam_that_no_reserve_prevents_is_a_finding_and_its_keys_answer(cluster, place):
-    relay = Relay(place, "small", copies=3)
+async def test_durable_keys_whose_traffic_multiplies_in_a_cycle_do_not_jam(cluster):
+    relay = Relay("durable", "small", copies=3)
+    await relay.begin(cluster, "cycle", "below size")
+    relay.is_failing = False
+    await cluster.settled(sent_calls=True)
+    assert await relay.missing() == {}
+
+
+async def test_a_jam_that_no_reserve_prevents_is_a_finding_and_its_keys_answer(cluster):
+    relay = Relay("replicas", "small", copies=3)
     await relay.begin(cluster, "cycle", "at size")
     relay.is_failing = False
     await trio.sleep(10)

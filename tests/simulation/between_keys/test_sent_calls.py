@@ -194,7 +194,7 @@ async def test_waiting_calls_neither_delay_nor_hasten_an_expiry(cluster, place, 
 
 
 async def test_a_full_key_names_the_destination_that_holds_most(cluster):
-    post = await Post().begin(cluster)
+    post = await Post(replicas=1).begin(cluster)
     post.failing |= {"bob", "eve"}
     await post.send(*[("bob", 0)] * 10, *[("eve", 0)] * 990)
     with pytest.raises(CallError, match="990 are sent calls that wait for walls:add of key 'eve'"):
@@ -203,7 +203,7 @@ async def test_a_full_key_names_the_destination_that_holds_most(cluster):
 
 @RECEIVERS
 async def test_a_full_key_receives_calls_that_send_and_remind_and_renews_its_reminders(cluster, promise):
-    post = Post()
+    post = Post(replicas=1)
 
     @post.app.on("answer", cancellable=promise.get("once"), **promise)
     async def answer(request: Request) -> None:

@@ -78,12 +78,22 @@ async def test_a_call_that_hangs_is_a_warning_after_a_minute(cluster):
 
 @pytest.mark.parametrize(("times", "size"), [(1000, 1), (2, 200_000)])
 async def test_a_full_line_is_a_warning_at_once(cluster, times, size):
-    bank = Bank(durable=True)
+    bank = Bank(replicas=1)
     bank.trouble = "hang"
     (port,) = await start_ports(cluster, 1, bank.app)
     await port.node.call(bank.pay, "ada", "bob", 5, times, "x" * size)
     ((verdict, found),) = await cases(port)
     assert (verdict, found.rpartition("; ")[2]) == ("warn", "the sending key is full")
+
+
+async def test_a_line_counts_its_overflow_and_is_not_full(cluster):
+    bank = Bank(durable=True)
+    bank.trouble = "hang"
+    (port,) = await start_ports(cluster, 1, bank.app)
+    await port.node.call(bank.pay, "ada", "bob", 5, 30, "x" * 60_000)
+    await trio.sleep(65)
+    ((_, found),) = await cases(port)
+    assert found.rpartition("; ")[2] == "29 more behind it"
 
 
 async def test_a_node_with_many_failing_senders_says_how_many_it_does_not_list(cluster):
