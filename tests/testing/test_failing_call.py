@@ -7,7 +7,7 @@ import trio
 
 from swimring import Request, Service
 from swimring.testing import RegisterModel, open_sim_cluster, operation, run_simulation
-from swimring.testing.plugin import failure_report
+from swimring.testing.pytest_plugin.failure_reports import failure_report
 from swimring.testing.simulated import sim_cluster
 from swimring.testing.world.runtime import call_log
 

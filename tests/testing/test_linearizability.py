@@ -40,7 +40,7 @@ from swimring.testing import (
 from swimring.testing.clusters.fault_plans import plan_faults
 from swimring.testing.failures.picture import draw
 from swimring.testing.histories import linearizability
-from swimring.testing.plugin import failure_report
+from swimring.testing.pytest_plugin.failure_reports import failure_report
 from tests.support.simulation.quick_profile import QUICK
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swimring.testing.pytest_plugin.seed_sweep import hash_seed
+from swimring.testing.pytest_plugin.pytest_workers import hash_seed
 from tests.support.suite.pytest_process import ENVIRONMENT, PLUGIN
 from tests.support.suite.tiers import all_but_first
 

@@ -7,7 +7,7 @@ import trio
 
 from swimring import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
-from swimring.testing.plugin import failure_report
+from swimring.testing.pytest_plugin.failure_reports import failure_report
 
 pytestmark = pytest.mark.slow
 

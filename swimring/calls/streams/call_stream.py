@@ -26,7 +26,7 @@ from .byte_stream import ReplayBuffer, SessionStream
 from .item_stream import ItemStream, LiveStream, kinds_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sized
+    from collections.abc import Awaitable, Callable, Sized
     from weakref import ReferenceType
 
     from swimring.calls.tasks.detached_tasks import DetachedTasks
@@ -49,6 +49,9 @@ class _Call(Protocol):
 
 class CallStream(LiveStream):
     """A `ByteStream` over the stream of the current attempt: see `MovableCall`."""
+
+    interceptor: Callable[[SessionStream, int | None], Awaitable[bytes]] | None = None
+    """Receives from the stream of the attempt in place of this object. Only `Interceptor.open` sets it."""
 
     def __init__(self, stream: SessionStream, call: ReferenceType[_Call], buffer: ReplayBuffer | None) -> None:
         """Begin with the stream of the first attempt. Without ``buffer`` it cannot move."""
@@ -125,7 +128,10 @@ class CallStream(LiveStream):
         while True:
             stream = self._current
             try:
-                chunk = await stream.receive(max_bytes)
+                if self.interceptor is None:
+                    chunk = await stream.receive(max_bytes)
+                else:
+                    chunk = await self.interceptor(stream, max_bytes)
             except CallError as error:
                 if not await self._recover(stream, error):
                     raise

@@ -9,7 +9,7 @@ from swimring.errors import ConfigError
 from swimring.node import Node
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from swimring.identity import KeyLike
     from swimring.service import Service
@@ -142,12 +142,12 @@ class BaseCluster[N: ClusterNode]:
     @property
     def running(self) -> tuple[N, ...]:
         """The nodes whose process runs, paused ones included."""
-        return tuple(node for node in self._nodes.values() if node.running)
+        return running_nodes(self)
 
     @property
     def awake(self) -> tuple[N, ...]:
         """The nodes whose process runs and is not paused."""
-        return tuple(node for node in self.running if not node.paused)
+        return awake_nodes(self)
 
     def owner_of(self, key: KeyLike, service: Service | str | None = None) -> N:
         """Return the owner of ``key``, on which all `awake` nodes have to agree.
@@ -158,3 +158,18 @@ class BaseCluster[N: ClusterNode]:
         owners = self.owners_of(key, service)
         assert len(set(owners.values())) == 1, f"owner of {key!r}: {owners}"
         return self._nodes[next(iter(owners.values()))]
+
+
+class _HasNodes[N](Protocol):
+    @property
+    def nodes(self) -> Sequence[N]: ...
+
+
+def running_nodes[N: ClusterNode](cluster: _HasNodes[N]) -> tuple[N, ...]:
+    """Return the nodes that really run. `BaseCluster.running` is the test's view: an exploration hides its faults."""
+    return tuple(node for node in cluster.nodes if node.running)
+
+
+def awake_nodes[N: ClusterNode](cluster: _HasNodes[N]) -> tuple[N, ...]:
+    """Return the nodes that really run, and are not paused."""
+    return tuple(node for node in cluster.nodes if node.running and not node.paused)

@@ -18,7 +18,7 @@ from .search.answers import CallResult
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from swimring.calls import OutgoingCall
+    from swimring.calls import OutgoingCall, SessionStream
     from swimring.rpc.routing.call_router import NodeRouter
 
     from .search.script import Step
@@ -28,14 +28,13 @@ if TYPE_CHECKING:
 def recording_items(step: Step, handle: Any) -> Iterator[None]:
     """Give ``step`` an answer if its handler only yields, and the block reads all items from ``handle``."""
     stream = handle.streams[ITEMS]
-    receive = stream.receive
     chunks: list[bytes] = []
 
-    async def receive_and_keep(most: int | None = None) -> bytes:
-        chunks.append(await receive(most))
+    async def receive_and_keep(source: SessionStream, most: int | None) -> bytes:
+        chunks.append(await source.receive(most))
         return chunks[-1]
 
-    vars(stream)["receive"] = receive_and_keep
+    stream.interceptor = receive_and_keep
     yield
     only_yields = handle.only_yields or handle.streams.keys() == {ITEMS, VERSIONS}  # the second is that of `follow`
     is_at_end = chunks[-1:] == [b""] and handle.outcome == "ok"

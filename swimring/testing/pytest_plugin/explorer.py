@@ -39,8 +39,8 @@ from swimring.testing.exploration.search.faults import PointFault, is_extra
 from swimring.testing.exploration.search.reports import explain, name_handlers
 from swimring.testing.exploration.search.runs import RunTimedOut, Trial
 from swimring.testing.exploration.trials import TrialRun
-from swimring.testing.pytest_plugin.seed_sweep import run_again
 
+from .cluster_tests import run_again
 from .replacement_process import HAS_BROKEN, ReplacementClient, ReplacementServer, log_reports
 
 if TYPE_CHECKING:

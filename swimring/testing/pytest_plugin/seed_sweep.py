@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
@@ -23,12 +22,12 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 
 from swimring.errors import ConfigError
-from swimring.testing.pytest_plugin.gap_summary import GAPS
-from swimring.testing.pytest_plugin.run_summary import DATA_WARNINGS, HIDDEN_ERRORS
 from swimring.testing.world.runtime.sweep_summary import SweepSummary, collected_in
 
-from .pytest_workers import hash_seed as hash_seed
+from .cluster_tests import run_again
+from .gap_summary import GAPS
 from .pytest_workers import read_report, start_worker
+from .run_summary import DATA_WARNINGS, HIDDEN_ERRORS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -188,24 +187,3 @@ def sweep_share(
         json.dumps({"failed": failed, "reports": written, "traces": traces, "reached": reached, "findings": findings()})
     )
     return reports
-
-
-def lacking_for_reruns(item: pytest.Item) -> list[str]:
-    """Return the private names that `run_again` needs, and that this version of pytest lacks."""
-    owners = {"runtestprotocol": sys.modules.get("_pytest.runner"), "_initrequest": item, "_report_sections": item}
-    return [name for name, owner in owners.items() if not hasattr(owner, name)]
-
-
-def run_again(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
-    """Run ``item`` without the fixtures and the captured output of its last run, and log nothing."""
-    from _pytest.runner import runtestprotocol  # noqa: PLC0415 - a private name, which other tests must not need
-
-    forget_run(item)
-    return runtestprotocol(item, log=False, nextitem=nextitem)
-
-
-def forget_run(item: pytest.Item) -> None:
-    """Prepare ``item`` for another run."""
-    assert isinstance(item, pytest.Function)
-    item._initrequest()  # noqa: SLF001 - pytest has no public way; plugins that rerun tests do the same
-    item._report_sections.clear()  # noqa: SLF001

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, overload
 from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import NodeClosed
 from swimring.swim import Status
+from swimring.testing.clusters.cluster_node import awake_nodes, running_nodes
 from swimring.testing.clusters.load import Outcome
 from swimring.testing.world.runtime.gaps import open_gap
 
@@ -44,7 +45,7 @@ def each_node_trusts_itself(cluster: SimCluster | None = None) -> Invariant | It
 
 
 def _each_node_trusts_itself(cluster: SimCluster) -> Iterator[str]:
-    for cluster_node in cluster.awake:
+    for cluster_node in awake_nodes(cluster):
         if cluster_node.node.me.status not in (Status.ALIVE, Status.LEFT):
             yield f"{cluster_node.name} takes itself for {cluster_node.node.me.status.name.lower()}"
 
@@ -61,9 +62,9 @@ def incarnations_come_from_their_owner(cluster: SimCluster | None = None) -> Inv
 
 
 def _incarnations_come_from_their_owner(cluster: SimCluster) -> Iterator[str]:
-    for cluster_node in cluster.awake:
+    for cluster_node in awake_nodes(cluster):
         own = (cluster_node.node.me.generation, cluster_node.node.me.incarnation)
-        for other in cluster.awake:
+        for other in awake_nodes(cluster):
             for member in other.node.members:
                 if member.name == cluster_node.name and (member.generation, member.incarnation) > own:
                     yield f"{other.name} believes in a later {cluster_node.name} than {cluster_node.name} itself"
@@ -186,7 +187,7 @@ def one_owner_per_fence(claims: Callable[[SimNode], Iterable[Claim]] = open_clai
     owners: dict[tuple[str, Key, Hashable], str] = {}
 
     def one_owner_per_fence(cluster: SimCluster) -> Iterator[str]:
-        for node in cluster.running:
+        for node in running_nodes(cluster):
             for claim in claims(node):
                 first = owners.setdefault((claim.service, claim.key, claim.fence), claim.owner)
                 if first != claim.owner:

@@ -43,7 +43,13 @@ from swimring.service import running_node
 from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
 from swimring.testing.clusters.cluster_faults import SlowBlock, watched
-from swimring.testing.clusters.cluster_node import NAME_IN_BOTH_WORLDS, ExplainsWrongNames, check_count
+from swimring.testing.clusters.cluster_node import (
+    NAME_IN_BOTH_WORLDS,
+    ExplainsWrongNames,
+    awake_nodes,
+    check_count,
+    running_nodes,
+)
 from swimring.testing.clusters.load import open_load
 from swimring.testing.clusters.plan_runner import PlanRunner
 from swimring.testing.clusters.sent_calls import wait_for_sent_calls
@@ -403,7 +409,7 @@ class SimNode(ExplainsWrongNames):
         is_first = self._life is None
         self._life = network.life
         network.private = True  # no warning that strangers can reach a node without a secret
-        network._has_no_other_node = not cluster.running  # noqa: SLF001 - no warning that the first node runs alone
+        network._has_no_other_node = not running_nodes(cluster)  # noqa: SLF001 - no warning that the first node runs alone
         settings: dict[str, Any] = {
             "cluster": cluster.name,
             "name": self.name,
@@ -556,7 +562,7 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         self._ticker = trio.CancelScope()
 
     def __repr__(self) -> str:
-        return f"<SimCluster {self.name}: {len(self.running)} of {len(self._nodes)} nodes run>"
+        return f"<SimCluster {self.name}: {len(running_nodes(self))} of {len(self._nodes)} nodes run>"
 
     @property
     def seed(self) -> int:
@@ -566,12 +572,12 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
     @property
     def askers(self) -> tuple[SimNode, ...]:
         """The nodes from which a load makes its calls."""
-        return self.awake
+        return awake_nodes(self)
 
     @property
     def quiet_for(self) -> float:
         """Virtual seconds since the last fault, start or end of a node; 0 during a fault or while a node is paused."""
-        return self.history.quiet_for if self.awake == self.running else 0.0
+        return self.history.quiet_for if awake_nodes(self) == running_nodes(self) else 0.0
 
     async def start(
         self,
@@ -673,14 +679,14 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         These are n1 to n3, whether they exist or not. If none of them can answer, up to three other nodes follow.
         """
         names = [f"n{number}" for number in range(1, _SEEDS + 1)]
-        staying = [peer.name for peer in self.awake if not peer._drain_requested.is_set()]  # noqa: SLF001 - of this module
+        staying = [peer.name for peer in awake_nodes(self) if not peer._drain_requested.is_set()]  # noqa: SLF001 - of this module
         if set(names).isdisjoint(staying):
             names += staying[:_SEEDS]
         return tuple(Address(name, DEFAULT_PORT) for name in names if name != node.name)
 
     def _kill_all(self) -> None:
         self.network.processes.kill_all()
-        for node in self.running:
+        for node in running_nodes(self):
             node.crash()
 
     # ---------------------------------------------------------------------------------------------- aimed faults
@@ -729,7 +735,9 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         if self._has_durable_keys() or self._programs():  # a process may open a node of its own
             return True
         added = [
-            sim_node.node.service(name) for sim_node in self.running for name in sim_node.node.me.metadata.services
+            sim_node.node.service(name)
+            for sim_node in running_nodes(self)
+            for name in sim_node.node.me.metadata.services
         ]
         return any(keys.options.durable for service in added if service is not None for keys in service.owned)
 
@@ -753,7 +761,7 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
 
     def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
-        return {node.name: node.node.lookup(key, service=service).name for node in self.awake}
+        return {node.name: node.node.lookup(key, service=service).name for node in awake_nodes(self)}
 
     async def settled(self, *, sent_calls: bool = False) -> float:
         """Wait until all `awake` nodes see exactly each other alive and have the same rings.
@@ -774,11 +782,13 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         if wait.cancelled_caught:
             raise AssertionError(f"not settled within {SETTLES_WITHIN:.0f} s: {'; '.join(self._views())}")
         if sent_calls:
-            await wait_for_sent_calls(lambda: self.awake, within=SETTLES_WITHIN, has_transfers=self._has_transfers)
+            await wait_for_sent_calls(
+                lambda: awake_nodes(self), within=SETTLES_WITHIN, has_transfers=self._has_transfers
+            )
         return trio.current_time() - began
 
     def _has_transfers(self) -> bool:
-        return any(node.node.ownership_statistics().keys_left for node in self.awake)
+        return any(node.node.ownership_statistics().keys_left for node in awake_nodes(self))
 
     def changed(self) -> None:
         """Check the invariants, and wake tasks that wait for the cluster to change."""
@@ -889,22 +899,24 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         await trio.sleep(after)
         await self.settled()
         with trio.move_on_after(1):  # a periodic push-pull is no leak, unless its socket stays
-            while any(serves_gossip(node.node) for node in self.running):  # noqa: ASYNC110 - no event
+            while any(serves_gossip(node.node) for node in running_nodes(self)):  # noqa: ASYNC110 - no event
                 await trio.sleep(0.01)
-        left = [f"{node.name}: {what}" for node in self.running for what in leftovers(node.node)]
+        left = [f"{node.name}: {what}" for node in running_nodes(self) for what in leftovers(node.node)]
         assert not left, "\n".join(["something is left:", *left])
 
     async def _wait_for_direct_links(self) -> None:
         """Wait for the end of tunnels, which outlast their fault. Even a loss of packets can cause one."""
         with trio.move_on_after(max(STEADY_FOR) + RETRY_EVERY):
-            while any(connections_of(node.node)[0].relays() for node in self.running):  # noqa: ASYNC110 - no event
+            while any(connections_of(node.node)[0].relays() for node in running_nodes(self)):  # noqa: ASYNC110 - no event
                 await trio.sleep(1)
 
     def disagreements(self) -> list[str]:
         """Return nothing if all nodes have the right members and rings; else a line for each node with its view."""
         rings = self._expected_rings()
         agree = self._members_agree() and all(
-            set(node.node.ring(service).nodes) == names for service, names in rings.items() for node in self.awake
+            set(node.node.ring(service).nodes) == names
+            for service, names in rings.items()
+            for node in awake_nodes(self)
         )
         return [] if agree else list(self._views())
 
@@ -918,21 +930,21 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
                 self.changed()
 
     def _members_agree(self) -> bool:
-        names = {node.name for node in self.awake}
-        return all(self._alive_for(node) == names for node in self.awake)
+        names = {node.name for node in awake_nodes(self)}
+        return all(self._alive_for(node) == names for node in awake_nodes(self))
 
     async def _rings_agree(self) -> bool:
         """Wait until every ring has the right number of nodes; return False if the membership changed meanwhile."""
         while self._members_agree():
             expected = self._expected_rings()
-            awake = self.awake
+            awake = awake_nodes(self)
             with trio.move_on_after(RINGS_WITHIN) as patience:  # a node may withdraw or offer a service meanwhile
                 for service, names in expected.items():
-                    for node in self.awake:
+                    for node in awake_nodes(self):
                         has_waited = len(node.node.ring(service)) != len(names)
                         await node.node.wait_ring(service, nodes=len(names))
                         # Comparing the members after each node would take the cube of their number.
-                        if (has_waited or self.awake != awake) and not self._members_agree():
+                        if (has_waited or awake_nodes(self) != awake) and not self._members_agree():
                             return False
             if not patience.cancelled_caught and self._expected_rings() == expected:
                 return self._members_agree()
@@ -941,14 +953,14 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
     def _expected_rings(self) -> dict[str, set[str]]:
         """Return the nodes on the ring of each service. One that has withdrawn the service is not among them."""
         rings: dict[str, set[str]] = {}
-        for node in self.awake:
+        for node in awake_nodes(self):
             for service in node.setup.services:
                 if node.setup.weight and service.name in wiring_of(node.node).offered_services:
                     rings.setdefault(service.name, set()).add(node.name)
         return rings
 
     def _views(self) -> Iterator[str]:
-        for node in self.awake:
+        for node in awake_nodes(self):
             rings = (f"{service} on {', '.join(node.node.ring(service).nodes)}" for service in self._expected_rings())
             yield " and ".join([f"{node.name} sees {', '.join(sorted(self._alive_for(node)))}", *rings])
 
@@ -1015,7 +1027,7 @@ async def open_sim_cluster(
                     with skipping_time(cluster, is_wanted=skip_time):
                         yield cluster
                 except BaseException:
-                    open_calls = {running.name: running.node.running_calls() for running in cluster.running}
+                    open_calls = {running.name: running.node.running_calls() for running in running_nodes(cluster)}
                     cluster.call_log.note_failure(open_calls)
                     raise
                 finally:  # also if the test failed: a paused node would never end by itself
@@ -1093,7 +1105,7 @@ class _LeakCheck:
 
     def _lasting_leaks(self, cluster: SimCluster, now: float) -> Iterator[str]:
         before, self._since, skipped = self._since, {}, skipped_seconds()
-        for leak in suspected_leaks([node.node for node in cluster.awake]):
+        for leak in suspected_leaks([node.node for node in awake_nodes(cluster)]):
             identity = leak.connection, leak.number, leak.text
             since, skipped_then = self._since[identity] = before.get(identity, (now, skipped))
             # Skipped seconds do not count: the background task that would clean up has not run in them.
@@ -1107,7 +1119,7 @@ class _LeakCheck:
             return
         margins = [self._tasks]
         counts = tasks_by_host()
-        for node in cluster.running:
+        for node in running_nodes(cluster):
             count = counts.get(node.name, Counter())
             total = count.total()
             margin = self._tasks + _TASKS_PER_WORK * work_of(node.node) - total

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import trio
 
 from swimring.node.insides import connections_of, ownership_of
+from swimring.testing.clusters.cluster_node import running_nodes
 from swimring.testing.world.runtime.current import running_simulation
 from swimring.testing.world.runtime.killed_tasks import living_tasks
 from swimring.testing.world.runtime.slow_waits import HOUR, SlowWait
@@ -75,7 +76,7 @@ class _Cluster(Protocol):
     gate: TaskGate
 
     @property
-    def running(self) -> Sequence[Any]: ...
+    def nodes(self) -> Sequence[Any]: ...
     @property
     def quiet_for(self) -> float: ...
     def disagreements(self) -> list[str]: ...
@@ -228,7 +229,7 @@ class TimeSkipper:
         """Yield the timers that are work, each with its end."""
         idle = {wait.timer for wait in resting}
         # An idle worker keeps the deadline of its last call. It has no mark, which would cost every call some time.
-        for running in self._cluster.running:
+        for running in running_nodes(self._cluster):
             tasks: list[Any] = connections_of(running.node)[0].workers.idle_tasks()
             idle.update(task._cancel_status._scope for task in tasks if task is not None)
         return ((due, timer) for due, timer in all_timers(self._clock) if due <= until and timer not in idle)
@@ -242,13 +243,13 @@ class TimeSkipper:
     def _next_expiry(self) -> float:
         """Return when the first call reaches ``call_lifetime``. It has no timer: a round of its connection ends it."""
         ends = [math.inf]
-        for running in self._cluster.running:
+        for running in running_nodes(self._cluster):
             pool, loopback = connections_of(running.node)
             ends += (connection.inbound.next_expiry() for connection in (*pool.connections, *loopback.connections))
         return min(ends)
 
     def _ownerships(self) -> list[Ownership]:
-        found = (ownership_of(running.node) for running in self._cluster.running)
+        found = (ownership_of(running.node) for running in running_nodes(self._cluster))
         return [ownership for ownership in found if ownership is not None]
 
     # ------------------------------------------------------------------------------------ standing in for the duties
