@@ -3,10 +3,11 @@
 import enum
 import functools
 import re
+from collections import Counter
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from types import ModuleType
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypedDict
 
 import pydantic
 import pytest
@@ -79,6 +80,16 @@ def losses(old, new):
 def with_records(kind):
     app = Service("billing")
     app.own_keys(int, durable=True).records("lines", kind)
+    return app
+
+
+def with_values(kind):
+    return KeyValue("billing", kind, durable=True)
+
+
+def with_missing_state(kind):
+    app = Service("billing")
+    app.own_keys(kind, durable=True, auto_create=False)
     return app
 
 
@@ -410,6 +421,30 @@ def test_a_validator_of_the_model_hides_no_shift_of_an_enum(base):
     [loss] = losses(old, billing(pydantic.create_model("Account", __base__=Tidy, held=(INSERTED, ...))))
     assert "keep PAID = 2" in loss
     assert not losses(old, billing(pydantic.create_model("Account", __base__=Tidy, held=(SHORT, ...))))
+
+
+POLL = account(votes=dict[str, int], name="Poll")
+FORMER_DICTS = {
+    "a class": (dict[str, int], POLL, True),
+    "a TypedDict": (Counter[str], TypedDict("Totals", {"won": int}), True),
+    "a class around its items": (dict[str, POLL], account(polls=dict[str, POLL]), True),
+    "in a list": (list[dict[str, int]], list[POLL], True),
+    "in a dict": (dict[str, dict[str, int]], dict[str, POLL], True),
+    "in a field": (account(held=dict), account(held=POLL), True),
+    "with an upgrade": (dict[str, int], upgrade(2, lambda old: {"votes": old})(account(votes=dict[str, int])), False),
+    "a RootModel": (dict[str, int], pydantic.RootModel[dict[str, int]], False),
+    "another map": (dict[str, int], Counter[str], False),
+    "renamed items": (dict[str, account("cents")], dict[str, account("cents", name="Line")], False),
+    "a removed field": (account("cents", held=dict), account("cents"), False),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("program", [with_records, with_reminder, with_values, with_missing_state])
+@pytest.mark.parametrize(("old", "new", "is_refused"), FORMER_DICTS.values(), ids=FORMER_DICTS)
+def test_a_dict_that_becomes_a_class_is_refused(program, old, new, is_refused):
+    found = losses(program(old), program(new))
+    assert bool(found) == is_refused
+    assert any(loss.startswith("a dict in") for loss in found) == is_refused
 
 
 def test_a_service_without_a_class_of_the_program_has_no_layout():
