@@ -11,7 +11,7 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 import trio
@@ -42,7 +42,7 @@ class Model(BaseModel):
 
 @dataclass
 class Noting(Point):
-    threads = set()  # noqa: RUF012 - it is no field
+    threads: ClassVar[set] = set()
 
     def __post_init__(self):
         self.threads.add(threading.current_thread())

@@ -162,7 +162,7 @@ class ChannelRoute:
         self._within = within
         self.fields = HandlerFields(endpoint, operation, given)
         self._url = TypeAdapter[dict[str, Any]](self.fields.as_one_type(in_url=True))
-        received: Any = Annotated[JsonType(endpoint.signature.receives).annotation, FirstMistakes]
+        received: Any = Annotated[JsonType(endpoint.signature.receives, is_input=True).annotation, FirstMistakes]
         self._received = TypeAdapter[Any](received)
         self._item = JsonType(endpoint.signature.items)
         self._result = JsonType(endpoint.signature.result)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from swimring.codec.values.constraints import is_field_info
-from swimring.codec.values.hints import split
+from swimring.codec.values.hints import peel, split
 
+from .delegation_choice import FirmRefusal
 from .struct_types import ClassType
+from .structs import all_classes_in, all_parts_of, walk
 
 if TYPE_CHECKING:
     from swimring.codec.values.validator import Form, Validator
@@ -30,6 +32,28 @@ def is_withheld(field: Field, found: StructType) -> bool:
     if field.hidden and hasattr(found.kind, "__private_attributes__"):
         return True
     return found.as_map and not found.is_root and (is_excluded(field.hint) or _excludes(field.default))
+
+
+def refuse_shown(annotation: object) -> None:
+    """Refuse an annotation that pydantic is to write for web clients, if it would ignore a mark that hides a part."""
+    for found in all_classes_in(annotation):
+        for field in found.fields:
+            if is_excluded(field.hint) and not any(map(_excludes, [*peel(field.hint)[1], field.default])):
+                allowed = "Annotated[..., Field(exclude=True)] at the field: pydantic writes this answer of a route"
+                raise FirmRefusal(f"{found.name}.{field.name}", "exclude=True behind a type alias", allowed)
+    for hint, _described in all_parts_of(annotation):
+        if isinstance(hint, TypeVar) and not hint.has_default() and _hides_part(hint.__bound__):
+            allowed = "a generic class with its arguments, as in Page[User]: a route would show what that bound hides"
+            raise FirmRefusal(f"the type variable {hint.__name__}", hint.__bound__, allowed)
+
+
+def _hides_part(bound: object) -> bool:
+    """Return whether a bound has an exclusion or a serializer outside of models. pydantic writes it as `Any`."""
+    for _hint, marks, found in walk(bound, enters=lambda _field, owner: not getattr(owner, "parses", False)):
+        defaults = [field.default for field in found.fields] if found and not getattr(found, "parses", False) else []
+        if any(_excludes(mark) or hasattr(mark, "when_used") for mark in (*marks, *defaults)):
+            return True
+    return False
 
 
 def without_withheld(whole: Validator, found: StructType, form: Form) -> Validator:
