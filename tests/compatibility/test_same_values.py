@@ -1,5 +1,6 @@
 """Drawn classes have the values, bytes and ids that they have in the previous release, so that a roll keeps them."""
 
+import json
 import os
 import subprocess
 import sys
@@ -43,3 +44,19 @@ def test_values_with_notes_keep_their_classes_contents_and_digests_through_both_
             command, input=written, text=True, env=os.environ | {"PYTHONPATH": str(source)}
         )
         assert written
+
+
+@pytest.mark.parametrize("step", all_but_first(pytest.mark.release, [13, 1]))
+def test_values_behind_generic_aliases_open_alike_after_the_upgrade_and_after_a_rollback(previous, step):
+    def run(source, given):
+        command = [sys.executable, "-P", Path(__file__).with_name("aliased_values.py"), str(step)]
+        variables = os.environ | {"PYTHONPATH": str(source), "PYTHONHASHSEED": "0"}
+        return json.loads(subprocess.check_output(command, input=json.dumps(given), text=True, env=variables))
+
+    released = run(previous, {})
+    expected = {name: text for name, text in released["own"].items() if not text.startswith("fails")}
+    assert len(expected) > 3000 / step
+    upgraded = run(ROOT, released["written"])
+    rolled_back = run(previous, upgraded["written"])
+    for opened in upgraded["given"], rolled_back["given"]:
+        assert {name: (text, opened.get(name)) for name, text in expected.items() if opened.get(name) != text} == {}
