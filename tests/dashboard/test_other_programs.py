@@ -64,14 +64,14 @@ async def test_the_files_and_commands_of_the_guide_work(tmp_path):
                 assert status == (28 if " -m 1 " in command else 0), (command, output)  # 28: the time of curl is over
                 assert set(shown.splitlines()) <= set(re.split(r"\n| *% Total", output)), (command, output)
             await browser.go(home)
-            await browser.until("return price.textContent === '8'")
+            await browser.until("return price.textContent === '7'")
             module = "window.logged = []; console.log = (...words) => logged.push(words.join(' '));\n"
             module += re.search(r"```js\n(.*?)```", guide, re.DOTALL)[1]
             await browser.run(
                 "document.body.append(Object.assign(document.createElement('script'), arguments[0]))",
                 {"type": "module", "textContent": module},
             )
-            await browser.until("return window.logged?.includes('tea 8') && logged.includes('new harvest')")
+            await browser.until("return window.logged?.includes('tea 7') && logged.includes('new harvest')")
     client = tmp_path / "client.mts"
     wrong = 'api.POST("/api/prices/put", { params: { query: { key: "tea" } }, body: { value: "seven" } })'
     client.write_text(client.read_text() + wrong)

@@ -99,14 +99,13 @@ class Production:
         options = "-sS --fail-with-body --noproxy '*' --cacert authority.pem --resolve poll.example.com:443:10.0.0.1"
         return json.loads(await self.first.type(f"{line} {options}"))
 
-    async def call(self, handler, **fields):
-        url = f"https://poll.example.com/api/tabs/{handler}?key=table-1"
-        return await self.curl(f"curl -b session=demo --json '{json.dumps(fields)}' '{url}'")
+    async def call(self, options="", path=""):
+        return await self.curl(f"curl -b session=demo {options} https://poll.example.com/api/tabs/table-1{path}")
 
     async def add_drinks(self, until):
         while not until.is_set():
             self.drinks += 1
-            assert await self.call("add", drink="tea") == self.drinks
+            assert await self.call("""--json '{"drink": "tea"}'""", "/drinks") == self.drinks
             with trio.move_on_after(0.1):
                 await until.wait()
 
@@ -136,12 +135,12 @@ async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored
             assert "bad" not in await type_with_settings(machines[1], "swimring doctor")
             await site.start_nginx()
             assert await site.curl(command("curl")) == 1
-            assert await site.call("open") == {"guest": "ada", "drinks": []}
+            assert await site.call("-X PUT") == {"guest": "ada", "drinks": []}
             await type_with_settings(site.first, "PGTARGETSESSIONATTRS=read-write pg_dump")
 
             for diff in blocks("diff"):
                 await site.deploy(diff)
-            assert await site.call("show") == {"name": "ada", "drinks": ["tea"] * site.drinks}
+            assert await site.call() == {"name": "ada", "drinks": ["tea"] * site.drinks}
 
             for node in site.nodes.values():
                 node.signal(signal.SIGTERM)
@@ -149,5 +148,5 @@ async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored
             site.administer(replace_database)
             await type_with_settings(site.first, "psql")
             await site.start(*machines)
-            assert await site.call("show") == {"name": "ada", "drinks": []}
+            assert await site.call() == {"name": "ada", "drinks": []}
             nursery.cancel_scope.cancel()
