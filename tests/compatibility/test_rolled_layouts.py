@@ -1,6 +1,7 @@
 """The previous release and today's start on each other's layouts, from the database and from a member."""
 
 import sys
+from dataclasses import make_dataclass
 
 import pytest
 import trio
@@ -48,3 +49,17 @@ async def test_a_program_that_has_served_only_on_the_previous_release_starts_unl
                 pass
         async with enum_orders.serve(storage):
             pass
+
+
+async def test_a_dict_is_guarded_from_the_first_start_of_this_release_and_the_previous_one_still_starts(
+    previous, tmp_path
+):
+    storage = str(tmp_path / "orders.sqlite")
+    with trio.fail_after(HANGS):
+        await start_release(previous, storage)
+        async with enum_orders.serve(storage):
+            pass
+        with pytest.raises(ConfigError, match=r"a dict in Order\.tags becomes Tags"):
+            async with enum_orders.serve(storage, tags=make_dataclass("Tags", [("new", int, 0)]) | None):
+                pass
+        await start_release(previous, storage)

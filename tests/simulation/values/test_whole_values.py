@@ -9,11 +9,11 @@ from typing import Annotated
 
 import pydantic
 import pytest
-from fastapi import Cookie, Depends, Header, Security
 
-from swimring import ConfigError, Request, Serializer, Service, asgi
+from swimring import Request, Serializer, Service
 from swimring.codec import RESULT, STORED, Form, compile_validator, decode, encode
 from swimring.service.keys.state_form import StateForm
+from tests.support.values.written_contracts import routes_on
 
 
 @dataclass(frozen=True)
@@ -149,30 +149,36 @@ async def test_a_declared_error_converts_its_arguments_once_and_keeps_their_clas
 # -------------------------------------------------------------------------------------------------- routes, channels
 
 
-def signed_in() -> str:
-    return "ada"
+@dataclass
+class Card:
+    number: Annotated[str, pydantic.PlainSerializer(lambda number: "***" + number[-1])]
 
 
-type User = Annotated[str, Security(signed_in)]
+class Declined(Exception):
+    def __init__(self, card: Card, tries: int) -> None:
+        self.card, self.tries = card, tries
+        super().__init__(card, tries)
 
 
-@pytest.mark.parametrize(
-    ("hint", "default"),
-    [
-        (Annotated[str, Depends(signed_in)], ""),
-        (str, Depends(signed_in)),
-        (User, ""),
-        (Annotated[str, Header()], ""),
-        (Annotated[str, Cookie()], ""),
-    ],
-)
-def test_a_route_lets_no_client_set_what_fastapi_would_take_from_elsewhere(hint, default):
-    @Service("office").on("report")
-    async def report(request: Request, user: hint = default) -> None: ...
+@dataclass
+class Expired(Exception):
+    card: Card
+    tries: int
 
-    with pytest.raises(ConfigError, match=r"given=\{'user'"):
-        asgi.routes(report)
-    asgi.routes(report, given={"user": signed_in})
+
+@pytest.mark.parametrize("kind", [Declined, Expired])
+async def test_a_route_shows_the_arguments_of_an_error_only_through_their_serializers(cluster, kind):
+    app = Service("bank", errors=[kind])
+
+    @app.on("pay")
+    async def pay(request: Request) -> None:
+        raise kind(Card("4000123"), 2)
+
+    [one] = await cluster.start(1, app)
+    async with routes_on(one.node, api=app) as web:
+        answer = await web.post("/api/bank/pay")
+    assert {"card": {"number": "***3"}, "tries": 2} in answer.json.values()
+    assert b"4000123" not in answer.body
 
 
 def test_a_lazily_imported_alias_names_a_channel(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""A program that stores an enum and a NamedTuple. As a script, it starts a node of any release, and reads an order."""
+"""A program that stores an enum, a NamedTuple and a dict. As a script, it starts a node of any release."""
 
 import enum
 import sys
@@ -18,9 +18,11 @@ class Point(NamedTuple):
 
 
 @asynccontextmanager
-async def serve(storage, seed="127.0.0.1:1", *, statuses=("OPEN", "PAID"), texts=("fax",)):
+async def serve(storage, seed="127.0.0.1:1", *, statuses=("OPEN", "PAID"), texts=("fax",), tags=dict[str, int] | None):
     status = enum.Enum("Status", statuses)
-    order = make_dataclass("Order", [("state", status), ("at", Point), *((name, str, "") for name in texts)])
+    order = make_dataclass(
+        "Order", [("state", status), ("at", Point), ("tags", tags, None), *((name, str, "") for name in texts)]
+    )
     orders = KeyValue("orders", order, durable=True)
     async with open_node(orders, storage=storage, cluster="orders", listen="127.0.0.1:0", join=[seed]) as node:
         if await orders.get(node, "first") is None:
