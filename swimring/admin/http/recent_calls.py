@@ -23,7 +23,9 @@ from swimring._internal.commands import is_own_call
 from swimring._internal.key_lines import key_to_json
 from swimring._internal.program_lines import line_of_error, sendable
 from swimring.admin.inspection.node_reports import CauseRow, DelayRow, FailingRow
+from swimring.identity import key_bytes
 from swimring.instrument import Instrument
+from swimring.node import wiring_of
 from swimring.observe.handler_stats import MAX_HANDLERS, SLOT, SLOTS
 from swimring.observe.outcomes import ELSEWHERE, is_without_handler
 from swimring.service import REMINDER_COMMAND
@@ -70,6 +72,8 @@ class _Sample:
     line: str | None
     text: str | None
     trace_id: str | None
+    is_stored: bool = False
+    """Whether it is the failure of a reminder that its key stores. One that has set itself anew leaves none."""
 
 
 @dataclass(slots=True)
@@ -190,6 +194,7 @@ class RecentCalls(Instrument):
             line=call.cancelled_at or (None if error is None else line_of_error(error)),
             text=None if error is None else _text_of(error),
             trace_id=None if trace is None else trace.trace_id,
+            is_stored=is_reminder and error is not None and self._is_stored(ns, cmd, call.key),
         )
         listed = self._samples_of(ns, cmd)
         listed.add(sample, is_awaited=is_awaited)
@@ -197,6 +202,13 @@ class RecentCalls(Instrument):
             listed.note_cause(_cause_of_call(call, error), kind, sample)
         if is_reminder:
             listed.note_attempt(sample)
+
+    def _is_stored(self, ns: str, cmd: str, key: Key | None) -> bool:
+        node = self._traffic.node
+        serving = None if node is None else wiring_of(node).serving
+        if serving is None or key is None:
+            return False
+        return serving.ownership.failing_work.has_failed((ns, key_bytes(key)), cmd.removeprefix(REMINDER_COMMAND))
 
     def _key_resource_failed(self, service: str, name: str, key: Key, error: Exception) -> None:
         """List the error as that of a background handler, though it has ended no call."""
@@ -287,7 +299,12 @@ class RecentCalls(Instrument):
         """Return the failing reminders and jobs. Their attempts are minutes apart, so the counts often have none."""
         since = self._now() - FAILED_WITHIN
         return [
-            FailingRow(ns=ns, cmd=cmd, outcome=listed.failing[-1].outcome)
+            FailingRow(
+                ns=ns,
+                cmd=cmd,
+                outcome=listed.failing[-1].outcome,
+                is_stored=all(fault.is_stored for fault in listed.failing),
+            )
             for (ns, cmd), listed in self._handlers.items()
             if listed.failing and listed.failing[-1].ended > since
         ]
@@ -301,6 +318,7 @@ def _cause_of_call(call: TimedCall, error: BaseException | None) -> str:
 
 def _describe(sample: _Sample, now: float) -> dict[str, Any]:
     fields = asdict(sample)
+    del fields["is_stored"]
     fields["age"] = now - fields.pop("ended")
     return fields
 

@@ -185,7 +185,7 @@ async def test_a_failing_reminder_stays_a_finding_between_its_attempts_until_it_
     for key in "abcde":
         await port.node.call(post, key)
     await trio.sleep(5)
-    assert await port.findings() == {"background": ["warn", "mails reminder send"]}
+    assert await port.findings() == {"reminders": ["warn", "key ada of mails"]}
     broken.clear()
     await trio.sleep(60)
     assert await port.findings() == {}

@@ -11,7 +11,7 @@ Any visitor of the admin port reads the findings. So they name no run, and quote
     evidence     the input: members, decoded reports and their sums
     of_nodes     judges members and nodes, also by the checks of ``swimring doctor``
     of_calls     judges calls, web requests and background work
-    of_lines     judges the lines in which sent calls wait
+    of_work      links the findings about stored reminders, consumers and sent calls
     advice       the title, meaning and remedy of each check
     own_errors   the same for each of swimring's own errors
     symptoms     gathers the findings that a failing database explains

@@ -55,11 +55,13 @@ TITLES: Final = {
     "stuck": "Workflow runs are stuck",
     "failed": "Workflow runs have failed",
     "retrying": "Steps of workflows fail, and are tried again",
+    "reminders": "Reminders fail",
     "background": "Background work has failed",
     "tasks": "Tasks crash",
     "parked": "Reminders are parked",
     "late": "Reminders run late",
     "paused": "Background work is paused",
+    "unchecked": "Stored work was not checked",
     "uneven": "The load is uneven",
     "grants": "Database roles have rights to the states",
     "readers": "Database roles can read the states",
@@ -103,10 +105,6 @@ _ADVICE: Final = {
         "a key runs one call at a time, so a busy key or a slow call delays the rest; `at_once` does the same",
         "see who holds the key's turn; shorten that handler, give readers `shared=True`, or split the key",
     ),
-    "sent": (
-        "a call of `own.send` is tried until it succeeds, and later calls to that key wait; a full key cannot send",
-        "open the sending key to see the error, and the command that drops the call; or mend the receiver",
-    ),
     "overload": (
         "more calls arrive than the handler, its key or its node can take",
         "see which limit refuses them in the table Under load; shorten the handler, raise that limit, or add nodes",
@@ -148,13 +146,9 @@ _ADVICE: Final = {
         "open a run to see the error of its last try",
     ),
     "background": (
-        "their work is not done; a reminder is tried again after a pause, a job at its next time, "
+        "their work is not done; a job, or a reminder that has set itself anew, runs again at its next time, "
         "and the resource of a key at its next call",
         "open one to see the keys and source lines of its faults",
-    ),
-    "parked": (
-        "nodes have died while they ran these reminders",
-        "list them with `swimring calls --parked`, and deploy a fix",
     ),
     "late": (
         "more reminders are due than `reminders_at_once` lets run, or those that run hang",

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from swimring.admin.http.report_sums import HandlerSum, RouteSum
     from swimring.admin.http.workflow_report import Troubles
     from swimring.admin.inspection.node_reports import Event, EventRow, Report
+    from swimring.admin.inspection.stored_work import StoredWork
     from swimring.swim import Member
 
 
@@ -33,6 +34,9 @@ class Evidence:
     stuck_runs: Mapping[str, float]
     """For each service of workflows."""
     troubles: Mapping[str, Troubles]
+    unread_runs: Sequence[str]
+    """The services of workflows whose search has failed."""
+    work: StoredWork
 
     def events(self, kind: Event) -> Iterator[tuple[str, EventRow]]:
         """Yield the recent events of one kind, each with the node that reports it."""

@@ -12,8 +12,8 @@ from swimring.admin.inspection.doctor_checks import BAD, GOOD, Finding
 
 from .advice import TITLES, LinkedFinding
 from .of_calls import judge_calls
-from .of_lines import judge_lines
 from .of_nodes import judge_nodes
+from .of_work import judge_work
 from .symptoms import gather_symptoms
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ MOST_CASES: Final = 20
 
 def findings_of(evidence: Evidence) -> list[dict[str, Any]]:
     """Return the groups of findings as JSON, the most urgent first."""
-    findings = [*judge_nodes(evidence), *judge_lines(evidence), *gather_symptoms(judge_calls(evidence), evidence)]
+    findings = [*judge_nodes(evidence), *judge_work(evidence), *gather_symptoms(judge_calls(evidence), evidence)]
     return group_findings((finding for finding in findings if finding.verdict != GOOD), nodes=evidence.reports.keys())
 
 

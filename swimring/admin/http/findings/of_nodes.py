@@ -180,8 +180,6 @@ def _of_streams(report: Report) -> Iterator[Finding]:
 def _of_keys(report: Report) -> Iterator[Finding]:
     name = report.name
     keys = report.ownership
-    if keys.parked_reminders:
-        yield about_node("parked", BAD, name, f"{keys.parked_reminders:,} parked")
     if keys.reminder_delay >= LATE_REMINDER and not report.reminders_paused:
         yield about_node("late", WARN, name, f"one has been due for {keys.reminder_delay:.0f} s")
     for use in keys.memory:

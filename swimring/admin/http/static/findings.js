@@ -6,17 +6,19 @@ import { badge, link, withCode } from "./parts.js";
 const FIRST_CASES = 3, FIRST_SUBJECTS = 6;
 const LABELS = { bad: "fault", warn: "warning", good: "fine" };
 
-export function showFindings({ findings, nodes, unasked, unoffered, without_sent_calls: older }) {
+export function showFindings({ findings, nodes, unasked, unoffered, without_failing_work: older, partly_read: partly }) {
   const summary = find("all-well"), closed = nodes.filter((node) => !("ownership" in node)).length;
   const limits = [
-    unasked && `${unasked} more were not asked.`,
-    closed && `The access file hides the database, keys, sent calls, old calls and web requests of ${closed}.`,
-    older && `The sent calls of ${older} are unknown, because they run an earlier release.`,
+    unasked && `${unasked} more nodes were not asked.`,
+    closed && `The access file hides the database, keys, reminders, sent calls, old calls and web requests of ${closed}.`,
+    older && `Failing reminders may be missing for ${older} of the nodes, which run an earlier release or are starting.`,
+    partly.length && `So many keys of ${partly.join(", ")} are due that not all closed ones were checked.`,
     unoffered.length && `No node offers ${unoffered.join(", ")} any more.`,
-  ];
-  summary.hidden = findings.length > 0;
-  summary.className = "well";
-  text(summary, [`All is well on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`, ...limits.filter(Boolean)].join(" "));
+  ].filter(Boolean);
+  const isWell = findings.length === 0;
+  summary.hidden = !isWell && limits.length === 0;
+  summary.className = isWell ? "well" : "";
+  text(summary, [...(isWell ? [`All is well on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`] : []), ...limits].join(" "));
   drawFindings(find("findings"), findings);
   const count = find("finding-count");
   count.hidden = findings.length === 0;

@@ -1,0 +1,183 @@
+"""The findings about reminders, consumers and sent calls, for ``swimring doctor`` and the dashboard.
+
+They come from what is stored, so each lasts as long as its cause, whichever node owns the key. A reader takes two
+steps. It asks all nodes for the work in their memory. Then it asks the nodes that `choose_readers` names for the due
+rows in the database, since a durable key is in no node's memory while it moves. `StoredWork` joins the answers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from swimring._internal.key_lines import shell_words, to_key, unquote
+
+from .doctor_checks import BAD, WARN, Finding
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from .node_reports import FailingWork, LineRow, ReminderRow, Report
+
+LONG_WAIT: Final = 60.0
+"""Seconds after which a sent call that fails is a fault, and any other waiting call a warning."""
+
+_ADVICE: Final = {
+    "sent": (
+        "a call of `own.send` is tried until it succeeds, and later calls to that key wait; a full key cannot send",
+        "mend the receiver; {look} has the error, and the call to drop",
+    ),
+    "reminders": (
+        "their work is not done; each is tried again after a pause, until it succeeds or is dropped",
+        "mend the handler; {look} has the error, and the reminder to drop",
+    ),
+    "parked": (
+        "nodes have died while they ran these reminders, or a retry was refused",
+        "deploy a fix, and then use `swimring state restart {words} --parked`",
+    ),
+    "unchecked": (
+        "work that fails there may be missing from these findings",
+        "look again in a moment; if this stays, check the database and the logs of the service's nodes",
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyFinding(Finding):
+    """A finding about one key."""
+
+    service: str
+    key: str
+
+
+def choose_readers(reports: Iterable[Report]) -> dict[str, list[str]]:
+    """Return the nodes that are to read rows, each with its services. A node without keys may be about to leave."""
+    readers: dict[str, Report] = {}
+    for report in reports:
+        for service in report.failing_work.durable if report.failing_work else ():
+            if service not in readers or not readers[service].owned.get(service):
+                readers[service] = report
+    services = defaultdict[str, list[str]](list)
+    for service, reader in readers.items():
+        services[reader.name].append(service)
+    return services
+
+
+class StoredWork:
+    """The work that fails or waits in a cluster. Several nodes may report a piece, and it counts once."""
+
+    def __init__(self, reports: Collection[Report], of_rows: Iterable[Report]) -> None:
+        """Join the answers of both steps."""
+        self._reports = reports
+        self._parts: list[FailingWork] = [each.failing_work for each in (*reports, *of_rows) if each.failing_work]
+        reminders = sorted((row for part in self._parts for row in part.reminders), key=lambda row: row.failures)
+        self.reminders: Final = list({(row.ns, row.key, row.name, row.id): row for row in reminders}.values())
+        lines = [line for part in self._parts for line in part.lines]
+        lines += [line for report in reports for line in report.sent_calls.lines]  # those of the owners count
+        self._lines = list({line.identity: line for line in lines}.values())
+        read = {service: is_whole for part in self._parts for service, is_whole in part.read.items()}
+        self._unread = sorted({service for part in self._parts for service in part.durable} - read.keys())
+        self.partly_read: Final = sorted(service for service, is_whole in read.items() if not is_whole)
+        """The services with more due rows than a report reads."""
+
+    def findings(self, *, for_operator: bool) -> Iterator[Finding]:
+        """Yield the findings. Only those ``for_operator`` quote errors, which may hold users' data."""
+        writer = _Writer(for_operator=for_operator)
+        yield from self._of_reminders(writer)
+        yield from self._of_lines(writer)
+        for service in self._unread:
+            yield unchecked(service, "its rows in the database were not read")
+
+    def _of_reminders(self, writer: _Writer) -> Iterator[Finding]:
+        for report in self._reports:
+            part = report.failing_work
+            if part is None:  # a node of release 0.17 only counts them
+                if parked := report.ownership.parked_reminders:
+                    found = f"{parked:,} parked, which `swimring calls --parked` lists"
+                    yield _finding("parked", BAD, report.name, found)
+            elif part.unlisted_reminders or part.unlisted_keys:
+                found = f"it does not list {part.unlisted_reminders:,} more reminders of these keys"
+                found += f", and {part.unlisted_keys:,} keys whose reminders have begun to fail later"
+                yield _finding("reminders", WARN, report.name, found)
+        for row in sorted(self.reminders, key=lambda row: (-row.failures, row.ns, row.key)):
+            check, verdict = ("parked", BAD) if row.is_parked else ("reminders", WARN)
+            yield writer.about_key(check, verdict, row, writer.describe_reminder(row))
+
+    def _of_lines(self, writer: _Writer) -> Iterator[Finding]:
+        is_paused = any(report.reminders_paused for report in self._reports)
+
+        def is_troubled(line: LineRow) -> bool:
+            waits_long = line.age >= LONG_WAIT and not is_paused
+            return line.failures > 0 or line.is_full or waits_long
+
+        for report in self._reports:
+            sent = report.sent_calls
+            if (sent.unlisted_lines or sent.unlisted_senders) and any(map(is_troubled, sent.lines)):
+                found = f"it does not list {sent.unlisted_lines:,} more receivers of these keys"
+                found += f", and {sent.unlisted_senders:,} keys whose calls are younger"
+                yield _finding("sent", WARN, report.name, found)
+        for line in sorted(filter(is_troubled, self._lines), key=lambda line: -line.age):
+            verdict = BAD if line.failures and line.age >= LONG_WAIT else WARN
+            yield writer.about_key("sent", verdict, line, writer.describe_line(line))
+
+
+def unchecked(subject: str, found: str) -> Finding:
+    """Return the finding that a part of the stored work is unknown."""
+    return _finding("unchecked", WARN, subject, found)
+
+
+def _advice(check: str, words: str | None = None) -> tuple[str, str]:
+    """Return the meaning and the remedy. Without the ``words`` that name a key, all findings of a check share them."""
+    means, do = _ADVICE[check]
+    look = "the view of the key" if words is None else f"`swimring state show {words}`"
+    return means, do.format(look=look, words=words or "SERVICE KEY")
+
+
+def _finding(check: str, verdict: str, subject: str, found: str) -> Finding:
+    means, do = _advice(check)
+    return Finding(check=check, verdict=verdict, subject=subject, found=found, means=means, do=do)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Writer:
+    """Words the findings about keys, for an operator or for any visitor of the dashboard."""
+
+    for_operator: bool
+
+    def about_key(self, check: str, verdict: str, row: ReminderRow | LineRow, found: str) -> Finding:
+        means, do = _advice(check, shell_words(row.ns, to_key(unquote(row.key))) if self.for_operator else None)
+        subject = f"key {row.key} of {row.ns}"
+        return KeyFinding(
+            check=check, verdict=verdict, subject=subject, found=found, means=means, do=do, service=row.ns, key=row.key
+        )
+
+    def describe_reminder(self, row: ReminderRow) -> str:
+        found = f"its reminder {row.name}"
+        if row.is_parked:
+            found += " is parked, and" if row.failures else " is parked"
+        return f"{found} {self._failures(row)}" if row.failures else found
+
+    def describe_line(self, line: LineRow) -> str:
+        to = line.receiver
+        found = "a damaged call" if to is None else f"its call of {to.ns} {to.cmd} to key {to.key}"
+        found += f" has waited for {line.age:,.0f} s"
+        if line.failures:
+            found += f", and {self._failures(line)}"
+        if line.calls > 1:
+            found += f"; {line.calls - 1:,} more behind it"
+        if line.is_full:
+            found += "; the sending key is full"
+        return found
+
+    def _failures(self, row: ReminderRow | LineRow) -> str:
+        times = "once" if row.failures == 1 else f"{row.failures:,} times"
+        error = row.error if self.for_operator else error_class(row.error)
+        return f"has failed {times}, last with {error or 'an unknown error'}"
+
+
+def error_class(error: str) -> str:
+    """Return the class with which a stored error begins; for a `HandlerFailed`, that of the handler."""
+    qualified, *_ = re.split(r"[: ]", error.removeprefix("HandlerFailed: "), maxsplit=1)
+    return qualified.rpartition(".")[2]

@@ -1,0 +1,61 @@
+"""A program with each kind of stored work, which fails while `Post.is_down`. ``MARK`` stands for users' data."""
+
+from swimring import DueRecord, Reminder, Request, Service
+from swimring.recipes import Step, WorkflowRun, Workflows
+
+
+class Post:
+    def __init__(self, *, durable=True):
+        self.is_down = True
+        self.delivered = []
+        self.app = app = Service("post")
+        self.flows = Workflows("flows", tries=100)
+        boxes = app.own_keys(int, sends=True, idle=5, **({"durable": True} if durable else {"replicas": 1}))
+
+        def work(what):
+            if self.is_down:
+                raise ConnectionError("MARK server")
+            self.delivered.append(what)
+
+        @app.on("remind", once=True)
+        async def remind(request: Request) -> None:
+            await boxes.of(request).remind("mail", after=0)
+
+        @boxes.on_reminder("mail", once=False)
+        async def mail(request: Request, reminder: Reminder) -> None:
+            work("mail")
+
+        @app.on("send", once=True)
+        async def send(request: Request) -> None:
+            await boxes.of(request).send(receive, "bob")
+
+        @app.on("receive", once=True)
+        async def receive(request: Request) -> None:
+            work("call")
+
+        async def ship(step: Step) -> None:
+            work("parcel")
+
+        @self.flows.workflow("order")
+        async def order(run: WorkflowRun) -> None:
+            await run.step(ship)
+
+        self.remind, self.send, self.order = remind, send, order
+        if not durable:
+            return
+        letters = boxes.records("letters", str)
+
+        @app.on("write", once=True)
+        async def write(request: Request, count: int = 3) -> None:
+            for number in range(1, count + 1):
+                letters.of(request).append(f"MARK letter {number}")
+
+        @letters.consume(retry=[1, 280])
+        async def deliver(request: Request, record: DueRecord[str]) -> None:
+            work(record.id)
+
+        self.write = write
+
+
+post = Post()
+app, flows = post.app, post.flows
