@@ -41,11 +41,26 @@ Seat = Literal["free", "held", "sold"]
 
 
 @dataclass
-class Hall:
-    """The seats of one event."""
+class SeatMap:
+    """The seats of one event, as every visitor sees them."""
 
     cents: int = 0
     seats: dict[str, Seat] = field(default_factory=dict)
+
+
+@dataclass
+class Hold:
+    """The order that keeps a seat."""
+
+    customer: str
+    order: str
+
+
+@dataclass
+class Hall(SeatMap):
+    """The seats of one event, and the holds by their seats."""
+
+    holds: dict[str, Hold] = field(default_factory=dict)
 
 
 events = Service("events", errors=[SeatTaken])
@@ -64,26 +79,36 @@ async def create(request: Request, cents: int, rows: int, columns: int) -> None:
 
 @events.internal
 @events.on("hold", once=True)
-async def hold(request: Request, seat: str) -> int:
+async def hold(request: Request, seat: str, by: Hold) -> int:
     """Keep a free seat for one buyer, and return its price."""
     hall = halls.of(request).state
     if hall.seats.get(seat) != "free":
         raise SeatTaken(seat)
     hall.seats[seat] = "held"
+    hall.holds[seat] = by
     return hall.cents
 
 
 @events.internal
 @events.on("mark", once=True)
 async def mark(request: Request, seat: str, status: Seat) -> None:
-    halls.of(request).state.seats[seat] = status
+    hall = halls.of(request).state
+    hall.seats[seat] = status
+    hall.holds.pop(seat, None)
 
 
 @events.on("map", idempotent=True)
-async def seat_map(request: Request) -> AsyncIterator[Hall]:
+async def seat_map(request: Request) -> AsyncIterator[SeatMap]:
     """Yield the seats, and again after each change."""
     async for hall in halls.of(request).changes():
-        yield hall or Hall()
+        yield SeatMap(hall.cents, hall.seats) if hall else SeatMap()
+
+
+@events.on("holds", idempotent=True)
+async def my_holds(request: Request, customer: str) -> AsyncIterator[dict[str, str]]:
+    """Yield the seats that are held for a customer, by the ids of their orders, and again after each change."""
+    async for hall in halls.of(request).changes():
+        yield {by.order: seat for seat, by in (hall or Hall()).holds.items() if by.customer == customer}
 
 
 # ------------------------------------------------------------------------------------------------------------- wallets
@@ -161,7 +186,7 @@ async def charge(step: Step, card: str, cents: int) -> str:
 async def purchase(run: WorkflowRun, event: str, seat: str, card: str, customer: str) -> Ticket | None:
     """Hold a seat until the buyer confirms, and then sell it. The result is null if the buyer gives it back."""
     async with AsyncExitStack() as undo:
-        cents = await run.call(hold, event, seat)
+        cents = await run.call(hold, event, seat, Hold(customer, run.id))
         undo.push_async_callback(run.call, mark, event, seat, "free")
         try:
             if not await run.wait(confirmed, within=HOLD_FOR):

@@ -25,7 +25,15 @@ FLOWS = f"{workflow_service.__file__}:services"
 CLICK = "document.querySelector(arguments[0]).click()"
 RECORD_REQUESTS = """const send = fetch;
 window.requests = [];
-window.fetch = (url, options) => (requests.push(url), send(url, options))"""
+window.fetch = (request) => (requests.push(request.url), send(request))"""
+HOLD_ANSWERS = """const send = fetch, held = new Promise((release) => { window.release = release; });
+window.fetch = async (request) => {
+  const answer = await send(request), data = await answer.json();
+  await held;
+  setTimeout(() => { window.isAnswered = true; });
+  return { ok: answer.ok, status: answer.status, json: async () => data };
+}"""
+FOCUS = "return document.activeElement.id"
 
 
 class Site:
@@ -44,7 +52,9 @@ class Site:
         token = self._folder / "token"
         token.touch(mode=0o600)
         token.write_text(TOKEN)
-        amber = await self.start("amber", program, "--admin-write", "--admin-inspect", "--admin-token-file", str(token))
+        amber = self.amber = await self.start(
+            "amber", program, "--admin-write", "--admin-inspect", "--admin-token-file", str(token)
+        )
         self.browser = await self._stack.enter_async_context(open_browser())
         self.engineer = OnCall(self.browser, self._folder)
         self.address = await amber.wait_address()
@@ -104,6 +114,57 @@ async def test_a_list_of_running_calls_says_where_it_is_cut_and_when_it_was_read
         nursery.cancel_scope.cancel()
 
 
+async def test_the_tasks_of_a_call_the_time_line_and_its_export_say_what_they_lack(tmp_path):
+    async with open_site(tmp_path, BANK) as (site, engineer), trio.open_nursery() as nursery:
+        nursery.start_soon(site.mesh.call, bank.audit, "ada", 80)
+        await site.mesh.call(bank.wait_queued, "clerk", 1)
+        await site.browser.run(CLICK, "#run button")
+        await engineer.sees("#running .call .gap", "30 more tasks")
+        for events, shown, extent in (
+            (229, 229, "all events"),
+            (400, 300, "the last 300 of 400 events; the export has all"),
+            (1200, 300, "the last 300 of 1200 events; the export has the last 1000"),
+        ):
+            await site.mesh.call(bank.fill_timeline, "clerk", events)
+            await site.browser.reload()
+            await engineer.sees("#timeline-extent", extent)
+            await site.browser.until("return document.querySelectorAll('#timeline li').length === arguments[0]", shown)
+        export = await site.browser.run("return fetch('api/timeline').then((answer) => answer.json())")
+        assert (len(export["entries"]), export["dropped"]) == (1000, 200)
+        nursery.cancel_scope.cancel()
+
+
+async def test_an_answer_reaches_only_its_own_dialog_the_focus_stays_and_a_dead_node_is_named(tmp_path):
+    async with open_site(tmp_path, BANK) as (site, engineer):
+        browser = site.browser
+        await engineer.opens("#/key?service=bank&key=ada")
+        await engineer.enters_token()
+        await engineer.sees("#state")
+        assert await browser.run(FOCUS) == "view-title"
+        await browser.run("document.getElementById('lock').focus()")
+        await browser.press(ENTER)
+        await engineer.sees("form.locked")
+        assert await browser.run(FOCUS) == "view-title"
+
+        await engineer.opens("#/overview")
+        await engineer.sees("[aria-label='cordon amber']")
+        await browser.run(HOLD_ANSWERS)
+        await browser.run(CLICK, "[aria-label='cordon amber']")
+        await browser.run("document.getElementById('token').value = arguments[0]", TOKEN)
+        for button in "#order-do", "#order-cancel", "[aria-label='drain amber']":
+            await browser.run(CLICK, button)
+        await browser.run("release()")
+        await browser.until("return window.isAnswered")
+        await engineer.sees("#order[open]", "drain amber?")
+        assert await browser.run(FOCUS) == "order-cancel"
+
+        await browser.run(CLICK, "#order-cancel")
+        site.amber.signal(signal.SIGKILL)
+        await site.amber.wait_ended()
+        await engineer.opens("#/key?service=bank&key=ada")
+        await engineer.sees("#detail .gap", "the node that serves this page does not answer")
+
+
 async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_from_its_dialog(tmp_path):
     async with open_site(tmp_path, BANK) as (site, engineer):
         browser = site.browser
@@ -121,7 +182,7 @@ async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_fro
         await engineer.sees("#order-title", "drain amber?")
         await browser.press(ENTER)
         await browser.until("return !document.getElementById('order').open")
-        assert await browser.run("return requests") == ["api/orders/cordon"]
+        assert [url.partition("/api/")[2] for url in await browser.run("return requests")] == ["orders/cordon"]
 
         await engineer.sees("#lock")
         await browser.run(CLICK, "#lock")

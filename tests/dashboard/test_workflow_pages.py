@@ -18,6 +18,8 @@ from tests.support.web.webdriver import open_browser
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 SHOWS = "const found = document.querySelector(arguments[0]); return found?.innerText.includes(arguments[1])"
 CLICK = "const found = document.querySelector(arguments[0]); return found?.checkVisibility() && (found.click(), true)"
+DOUBLE_CLICK = CLICK.replace("found.click()", "found.click(), found.click()")
+ORDERS_SENT = "return performance.getEntriesByType('resource').filter(({ name }) => name.includes('purchase?')).length"
 
 
 async def test_the_dashboard_counts_runs_and_shows_the_cause_of_a_stuck_one_as_text(tmp_path):
@@ -42,7 +44,7 @@ async def test_the_dashboard_counts_runs_and_shows_the_cause_of_a_stuck_one_as_t
             assert await browser.run(AUDIT) == []
 
 
-async def test_a_buyer_holds_a_seat_reloads_the_page_and_buys_it(tmp_path):
+async def test_a_buyer_sees_each_hold_after_a_double_click_and_a_reload_and_each_result_has_its_words(tmp_path):
     port = free_port()
     options = ("--port", str(port), "--admin", "off", "--storage", str(tmp_path / "shop.sqlite"))
     with trio.fail_after(2 * HANGS):
@@ -57,10 +59,24 @@ async def test_a_buyer_holds_a_seat_reloads_the_page_and_buys_it(tmp_path):
                 for button in "#login button", "#gift":
                     await browser.until(CLICK, button)
                 await browser.until(SHOWS, "#wallet", "50.00")
+                await browser.until(DOUBLE_CLICK, "#seats .free")
+                await browser.until(SHOWS, "#progress", "A1 is held")
+                await browser.until(SHOWS, "#seats .held", "A1")
                 await browser.until(CLICK, "#seats .free")
-                await browser.until(SHOWS, "#progress", "is held")
+                await browser.until(SHOWS, "#progress", "A2 is held")
+                assert await browser.run(ORDERS_SENT) == 2
+                await browser.run("sessionStorage.clear()")
                 await browser.go(f"http://127.0.0.1:{port}/")
-                await browser.until(CLICK, "#buy")
+                await browser.until(SHOWS, "#holds li:nth-child(2)", "A2 is held for you")
+                await browser.until(CLICK, "#holds li:nth-child(2) .give-back")
+                await browser.until(SHOWS, "#progress", "A2: You have given it back.")
+                await browser.until(CLICK, "#holds .buy")
+                await browser.until(SHOWS, "#progress", "A1: It is yours.")
+                await browser.until("return !document.querySelector('#holds li')")
+                await browser.run("document.getElementById('card').value = 'tok_0002'")
+                await browser.until(CLICK, "#seats .free")
+                await browser.until(CLICK, "#holds .buy")
+                await browser.until(SHOWS, "#progress", "A2: The card was declined")
                 for place, text in ("#orders", "A1"), ("#seats .sold", "A1"), ("#wallet", "30.00"):
                     await browser.until(SHOWS, place, text)
                 (tmp_path / "shop.png").write_bytes(await browser.picture())

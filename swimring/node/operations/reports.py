@@ -317,4 +317,5 @@ def _describe_call(call: RunningCall, now: float) -> builtin_api.CallRow:
         "left": None if call.deadline == math.inf else call.deadline - now,
         "where": list(call.where),
         "children": [{"name": child.name, "where": list(child.where), "depth": child.depth} for child in call.children],
+        "unlisted_children": call.unlisted_children,
     }

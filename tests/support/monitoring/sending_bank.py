@@ -1,11 +1,13 @@
 """Wallets that pay by sent calls, which their receivers do not take."""
 
+import gc
 from collections.abc import AsyncIterator
 
 import trio
 from trio_util import AsyncValue
 
 from swimring import Request, Service
+from swimring.observe import Timeline
 
 
 class Frozen(Exception):
@@ -44,11 +46,26 @@ class Bank:
             queued.value += 1
             await trio.sleep_forever()
 
+        @app.on("audit")
+        async def audit(request: Request, tasks: int) -> None:
+            async with trio.open_nursery() as nursery:
+                for _ in range(tasks):
+                    nursery.start_soon(trio.sleep_forever)
+                queued.value += 1
+
+        @app.on("fill_timeline")
+        async def fill_timeline(request: Request, until: int) -> None:
+            gc.unfreeze()
+            (timeline,) = (found for found in gc.get_objects() if type(found) is Timeline)  # that of the admin port
+            while timeline.last < until:
+                timeline.put("ring", "bank", "an event")
+
         @app.on("wait_queued")
         async def wait_queued(request: Request, count: int) -> None:
             await queued.wait_value(count)
 
         self.pay, self.queue, self.wait_queued = pay, queue, wait_queued
+        self.audit, self.fill_timeline = audit, fill_timeline
 
 
 bank = Bank(durable=True)

@@ -81,9 +81,16 @@ export const clock = (at) => {
   return h("time", { datetime: date.toISOString(), title: date.toLocaleString() }, date.toLocaleTimeString([], { hour12: false }));
 };
 
-export async function ask(path, query, headers = {}) {
-  const response = await fetch(`${path}?${new URLSearchParams(query || {})}`, { headers });
-  const data = await response.json();
-  if (!response.ok) throw Object.assign(new Error(data.error || response.statusText), { status: response.status });
-  return data;
+const NO_NODE = "the node that serves this page does not answer. Open the dashboard of another node";
+
+// Return the JSON of an answer. An error names its cause, which those of `fetch` and of a proxy's page do not.
+export async function request(url, options) {
+  const sent = new Request(url, options); // it refuses a token that no header can hold
+  const response = await fetch(sent).catch(() => { throw new Error(NO_NODE); });
+  const data = await response.json().catch(() => null);
+  if (response.ok && data !== null) return data;
+  const ofProxy = response.status >= 502 ? NO_NODE : "the answer is not that of a node";
+  throw Object.assign(new Error(data?.error || `${ofProxy} (status ${response.status})`), { status: response.status });
 }
+
+export const ask = (path, query, headers = {}) => request(`${path}?${new URLSearchParams(query || {})}`, { headers });

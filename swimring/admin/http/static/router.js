@@ -71,7 +71,10 @@ export function startRouter(state) {
     history.replaceState("visited", "");
     find("view-title").focus({ preventScroll: true });
   });
-  addEventListener("rightchange", show);
+  addEventListener("rightchange", () => {
+    show();
+    find("view-title").focus({ preventScroll: true }); // the form or the button that had the focus is gone
+  });
   find("refresh").addEventListener("click", () => showDetail(state));
   for (const anchor of document.querySelectorAll("a[data-within]"))
     anchor.addEventListener("click", (event) => {

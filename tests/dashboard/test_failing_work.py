@@ -1,0 +1,143 @@
+"""Stored work that fails stays on the page, in a real Chromium: on PostgreSQL, with an access file, behind a proxy."""
+
+import getpass
+import shlex
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import trio
+
+from swimring import issue_certificate
+from swimring.client import connect
+from tests.support.databases.postgres_server import run_postgres
+from tests.support.monitoring import failing_post
+from tests.support.monitoring.dashboard_cluster import TOKEN
+from tests.support.monitoring.failing_post import post
+from tests.support.monitoring.on_call import OnCall
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import started, swimring, swimring_json
+from tests.support.web.nginx import AROUND, NGINX
+from tests.support.web.webdriver import open_browser
+
+ACCESS = """operators = ["admin"]
+[identities]
+admin = "spiffe://post.example/admin"
+post = "spiffe://post.example/post"
+[services.post]
+run_by = "post"
+"""
+PROXY = """server {{
+    listen 127.0.0.1:{port};
+    location /swimring/ {{
+        proxy_pass {admin};
+        proxy_http_version 1.1;
+        proxy_set_header Connection "";
+        proxy_set_header Host $http_host;
+    }}
+}}"""
+RECORD_REPORTS = """window.reports = [];
+new EventSource("api/events").addEventListener("cluster", ({ data }) => {
+  const { nodes, findings } = JSON.parse(data);
+  const cases = findings.flatMap(({ check, cases }) => cases.map(({ subjects }) => [check, subjects]));
+  const named = cases.flatMap(([check, subjects]) => subjects.map(({ name }) => `${check} ${name}`));
+  reports.push({ nodes: nodes.length, named });
+})"""
+PARKED = '{"key": "eve", "state": 0, "reminders": [{"name": "mail", "due": 0, "lost": 7, "parked": true}]}\n'
+
+
+def tls_options(tls):
+    return [f"--tls-cert={tls.cert}", f"--tls-key={tls.key}", f"--tls-ca={tls.ca}", f"--tls-access={tls.access}"]
+
+
+class Office:
+    """The nodes amber and birch, a client with the operator's certificate, and an engineer at amber's dashboard."""
+
+    async def open(self, folder, storage, stack):
+        (folder / "access.toml").write_text(ACCESS)
+        (folder / "token").touch(mode=0o600)
+        (folder / "token").write_text(TOKEN)
+        of_nodes, of_admin = (
+            issue_certificate(name, access=folder / "access.toml", folder=folder / "tls") for name in ("post", "admin")
+        )
+        port = free_port()
+        command = ["run", f"{failing_post.__file__}:app", "--cluster", "post", "--storage", storage]
+        command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *tls_options(of_nodes)]
+        command += ["--secret-file", str(folder / "tls" / "ring.secret")]
+        options = ["--name", "amber", "--join", "127.0.0.1:1", "--admin-host", f"127.0.0.1:{port}"]
+        options += ["--admin-inspect", "--admin-token-file", "token"]
+        amber = await stack.enter_async_context(started(*command, *options, cwd=folder))
+        address = await amber.wait_address()
+        birch = await stack.enter_async_context(started(*command, "--name", "birch", "--join", address, cwd=folder))
+        admin = (await amber.wait_said("can be watched at")).split()[-1]
+        (folder / "shop.conf").write_text(PROXY.format(port=port, admin=admin))
+        (folder / "nginx.conf").write_text(AROUND.format(user=getpass.getuser()))
+        nginx = started(command=(NGINX, "-p", str(folder), "-c", "nginx.conf", "-e", "stderr"))
+        await (await stack.enter_async_context(nginx)).wait_said("using the")  # "event method": its sockets listen
+        self.browser = await stack.enter_async_context(open_browser())
+        self.engineer = OnCall(self.browser, folder)
+        await birch.wait_address()
+        self.where = ["--join", address, *tls_options(of_admin)]
+        self.mesh = await stack.enter_async_context(connect(address, cluster="post", tls=of_admin))
+        await self.mesh.wait_ring("post", nodes=2)
+        await self.browser.show(width=1440)
+        await self.browser.go(f"http://127.0.0.1:{port}/swimring/")
+
+    async def run(self, *arguments):
+        status, said, complaint = await swimring(*arguments, *self.where)
+        assert status == 0, (said, complaint)
+        return said
+
+    async def run_offered(self, words):
+        _, *arguments = shlex.split(await self.engineer.sees("#commands code", words))
+        await self.run(*arguments)
+
+    def keys_of_birch(self):
+        return (key for number in range(1000) if self.mesh.ring("post").lookup(key := f"box{number}") == "birch")
+
+
+@asynccontextmanager
+async def open_office(folder):
+    with run_postgres(syncs=False) as postgres, trio.fail_after(3 * HANGS):
+        async with AsyncExitStack() as stack:
+            office = Office()
+            await office.open(folder, postgres.url(), stack)
+            yield office, office.engineer
+
+
+async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_leads_to_its_remedy(tmp_path):
+    async with open_office(tmp_path) as (office, engineer):
+        browser = office.browser
+        reminded, sender, *_ = office.keys_of_birch()
+        await office.mesh.call(post.remind, reminded)
+        await office.mesh.call(post.send, sender)
+        (tmp_path / "parked.jsonl").write_text(PARKED)
+        await office.run("state", "import", "post", str(tmp_path / "parked.jsonl"))
+        await engineer.sees("[data-check=reminders] li", f"key {reminded} of post: its reminder mail has failed")
+        await engineer.sees("[data-check=sent] li", "last with ConnectionError")
+        await engineer.sees("[data-check=parked] li", "key eve of post: its reminder mail is parked")
+
+        await browser.run(RECORD_REPORTS)
+        await browser.until("return reports.length")
+        await office.run("drain", "birch")
+        await browser.until("return reports.filter(({ nodes }) => nodes === 1).length > 1")
+        expected = {f"reminders key {reminded} of post", f"sent key {sender} of post", "parked key eve of post"}
+        for report in await browser.run("return reports"):
+            assert expected <= set(report["named"])
+        findings = {found["check"]: found for found in await swimring_json("doctor", *office.where)}
+        assert findings["reminders"]["found"].endswith("last with ConnectionError: MARK server")
+        assert "swimring state restart post eve --parked" in findings["parked"]["do"]
+
+        await engineer.clicks("[data-check=parked] a", "eve")
+        await engineer.sees("#failing", "parked")
+        await engineer.sees("#commands", "swimring state restart post eve --parked")
+        await engineer.opens("#/overview")
+        await engineer.clicks("[data-check=reminders] a", reminded)
+        assert await engineer.sees("#failing [data-label='Last error']") == "ConnectionError"
+        assert "MARK" not in await engineer.sees("body")
+        await engineer.enters_token()
+        await engineer.sees("#failing", "ConnectionError: MARK server")
+        await engineer.checks_looks("failing")
+        await office.run_offered("--drop mail")
+        await engineer.opens("#/overview")
+        await engineer.sees("[data-check=sent]")
+        await browser.until("return !document.querySelector('[data-check=reminders]')")
