@@ -1,6 +1,7 @@
 """Stored work that fails stays on the page, in a real Chromium: on PostgreSQL, with an access file, behind a proxy."""
 
 import getpass
+import secrets
 import shlex
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -54,15 +55,16 @@ class Office:
 
     async def open(self, folder, storage, stack):
         (folder / "access.toml").write_text(ACCESS)
-        (folder / "token").touch(mode=0o600)
-        (folder / "token").write_text(TOKEN)
+        for name, text in ("token", TOKEN), ("secret", secrets.token_hex(32)):
+            (folder / name).touch(mode=0o600)
+            (folder / name).write_text(text)
         of_nodes, of_admin = (
             issue_certificate(name, access=folder / "access.toml", folder=folder / "tls") for name in ("post", "admin")
         )
         port = free_port()
         command = ["run", f"{failing_post.__file__}:app", "--cluster", "post", "--storage", storage]
         command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *tls_options(of_nodes)]
-        command += ["--secret-file", str(folder / "tls" / "ring.secret")]
+        command += ["--secret-file", "secret"]
         options = ["--name", "amber", "--join", "127.0.0.1:1", "--admin-host", f"127.0.0.1:{port}"]
         options += ["--admin-inspect", "--admin-token-file", "token"]
         amber = await stack.enter_async_context(started(*command, *options, cwd=folder))
@@ -107,13 +109,15 @@ async def open_office(folder):
 async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_leads_to_its_remedy(tmp_path):
     async with open_office(tmp_path) as (office, engineer):
         browser = office.browser
-        reminded, sender, *_ = office.keys_of_birch()
+        reminded, sender, queue, *_ = office.keys_of_birch()
         await office.mesh.call(post.remind, reminded)
         await office.mesh.call(post.send, sender)
+        await office.mesh.call(post.write, queue)
         (tmp_path / "parked.jsonl").write_text(PARKED)
         await office.run("state", "import", "post", str(tmp_path / "parked.jsonl"))
         await engineer.sees("[data-check=reminders] li", f"key {reminded} of post: its reminder mail has failed")
         await engineer.sees("[data-check=sent] li", "last with ConnectionError")
+        await engineer.sees("[data-check=queues] li", "record 1 has failed 2 times, last with ConnectionError")
         await engineer.sees("[data-check=parked] li", "key eve of post: its reminder mail is parked")
 
         await browser.run(RECORD_REPORTS)
@@ -121,11 +125,24 @@ async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_l
         await office.run("drain", "birch")
         await browser.until("return reports.filter(({ nodes }) => nodes === 1).length > 1")
         expected = {f"reminders key {reminded} of post", f"sent key {sender} of post", "parked key eve of post"}
+        expected.add(f"queues key {queue} of post")
         for report in await browser.run("return reports"):
             assert expected <= set(report["named"])
         findings = {found["check"]: found for found in await swimring_json("doctor", *office.where)}
         assert findings["reminders"]["found"].endswith("last with ConnectionError: MARK server")
         assert "swimring state restart post eve --parked" in findings["parked"]["do"]
+        assert "record 1 has failed" in findings["queues"]["found"]
+        (consumer,) = (await swimring_json("state", "due", *office.where))["consumers"]
+        assert (consumer["key"], consumer["first"], consumer["error"]) == (queue, 1, "ConnectionError: MARK server")
+
+        await engineer.opens(f"#/key?service=post&key={queue}")
+        assert await engineer.sees("#failing [data-label='Waiting records']") == "3"
+        await engineer.checks_looks("queue")
+        await office.run_offered("--retry letters")
+        await office.run_offered("--drop letters --record 1")
+        await engineer.opens("#/overview")
+        await engineer.sees("[data-check=queues] li", "record 2 has failed")
+        assert "ConnectionError: MARK server" in await office.run("state", "due")
 
         await engineer.clicks("[data-check=parked] a", "eve")
         await engineer.sees("#failing", "parked")

@@ -19,10 +19,10 @@ from .doctor_checks import BAD, WARN, Finding
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from .node_reports import FailingWork, LineRow, ReminderRow, Report
+    from .node_reports import FailingWork, LineRow, Queue, ReminderRow, Report
 
 LONG_WAIT: Final = 60.0
-"""Seconds after which a sent call that fails is a fault, and any other waiting call a warning."""
+"""Seconds after which a sent call that fails is a fault, and a waiting call or a running consumer is named."""
 
 _ADVICE: Final = {
     "sent": (
@@ -32,6 +32,15 @@ _ADVICE: Final = {
     "reminders": (
         "their work is not done; each is tried again after a pause, until it succeeds or is dropped",
         "mend the handler; {look} has the error, and the reminder to drop",
+    ),
+    "queues": (
+        "a consumer fails, hangs or is too slow, and the later records of its key wait",
+        "mend the handler; then `swimring state restart {words} --retry NAME` tries at once, "
+        "and `--drop NAME --record ID` deletes a record",
+    ),
+    "unconsumed": (
+        "a deploy has removed or renamed their consumer; the records stay",
+        "deploy the consumer again, or give them up with `swimring state restart {words} --drop NAME`",
     ),
     "parked": (
         "nodes have died while they ran these reminders, or a retry was refused",
@@ -71,8 +80,9 @@ class StoredWork:
     def __init__(self, reports: Collection[Report], of_rows: Iterable[Report]) -> None:
         """Join the answers of both steps."""
         self._reports = reports
+        self._is_paused = any(report.reminders_paused for report in reports)
         self._parts: list[FailingWork] = [each.failing_work for each in (*reports, *of_rows) if each.failing_work]
-        reminders = sorted((row for part in self._parts for row in part.reminders), key=lambda row: row.failures)
+        reminders = sorted((row for part in self._parts for row in part.reminders), key=_recency)
         self.reminders: Final = list({(row.ns, row.key, row.name, row.id): row for row in reminders}.values())
         lines = [line for part in self._parts for line in part.lines]
         lines += [line for report in reports for line in report.sent_calls.lines]  # those of the owners count
@@ -99,17 +109,22 @@ class StoredWork:
                     yield _finding("parked", BAD, report.name, found)
             elif part.unlisted_reminders or part.unlisted_keys:
                 found = f"it does not list {part.unlisted_reminders:,} more reminders of these keys"
-                found += f", and {part.unlisted_keys:,} keys whose reminders have begun to fail later"
+                found += f", and {part.unlisted_keys:,} more keys with failing reminders or long queues"
                 yield _finding("reminders", WARN, report.name, found)
         for row in sorted(self.reminders, key=lambda row: (-row.failures, row.ns, row.key)):
-            check, verdict = ("parked", BAD) if row.is_parked else ("reminders", WARN)
-            yield writer.about_key(check, verdict, row, writer.describe_reminder(row))
+            found = writer.describe_reminder(row) if row.queue is None else writer.describe_queue(row, row.queue)
+            if row.is_parked:
+                yield writer.about_key("parked", BAD, row, found)
+            elif row.queue is None:
+                yield writer.about_key("reminders", WARN, row, found)
+            elif not row.queue.has_consumer:
+                yield writer.about_key("unconsumed", WARN, row, found)
+            elif row.failures or not self._is_paused:
+                yield writer.about_key("queues", WARN, row, found)
 
     def _of_lines(self, writer: _Writer) -> Iterator[Finding]:
-        is_paused = any(report.reminders_paused for report in self._reports)
-
         def is_troubled(line: LineRow) -> bool:
-            waits_long = line.age >= LONG_WAIT and not is_paused
+            waits_long = line.age >= LONG_WAIT and not self._is_paused
             return line.failures > 0 or line.is_full or waits_long
 
         for report in self._reports:
@@ -121,6 +136,11 @@ class StoredWork:
         for line in sorted(filter(is_troubled, self._lines), key=lambda line: -line.age):
             verdict = BAD if line.failures and line.age >= LONG_WAIT else WARN
             yield writer.about_key("sent", verdict, line, writer.describe_line(line))
+
+
+def _recency(row: ReminderRow) -> tuple[int, float]:
+    """Order the reports of one reminder. Only its owner knows for how long a handler has been running."""
+    return row.failures, 0.0 if row.queue is None else row.queue.running_for
 
 
 def unchecked(subject: str, found: str) -> Finding:
@@ -158,6 +178,16 @@ class _Writer:
         if row.is_parked:
             found += " is parked, and" if row.failures else " is parked"
         return f"{found} {self._failures(row)}" if row.failures else found
+
+    def describe_queue(self, row: ReminderRow, queue: Queue) -> str:
+        waiting = "1 record" if queue.waiting == 1 else f"{queue.waiting:,} records"
+        found = f"its queue {row.name} has {waiting}, and the oldest has waited for {queue.age:,.0f} s"
+        tried = f"record {queue.first}" if queue.first == queue.last else f"the batch {queue.first} to {queue.last}"
+        if row.is_parked:
+            found += "; its consumer is parked"
+        if queue.running_for >= LONG_WAIT:
+            found += f"; its handler has run for {queue.running_for:,.0f} s with {tried}"
+        return f"{found}; {tried} {self._failures(row)}" if row.failures else found
 
     def describe_line(self, line: LineRow) -> str:
         to = line.receiver

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from swimring.identity import Key
     from swimring.ownership import HandOff, Ownership
-    from swimring.ownership.commands.failing_work import FailingReminder
+    from swimring.ownership.commands.failing_work import FailingReminder, Queue
     from swimring.ownership.sent_calls.waiting_lines import WaitingLine
     from swimring.placement import Tracking
     from swimring.rpc import Pool, RunningCall
@@ -87,7 +87,8 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
 def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str | None) -> dict[str, Any]:
     """Return the numbers about state on this node, and its open and tracked keys, of one service or of all."""
     numbers = asdict(ownership.statistics())
-    del numbers["oldest_turns"], numbers["oldest_sent_calls"], numbers["hand_over_ratio"]  # only the metrics show these
+    for only_for_metrics in "oldest_turns", "oldest_sent_calls", "waiting_records", "oldest_records", "hand_over_ratio":
+        del numbers[only_for_metrics]
     return {
         **numbers,
         "tracked": len(tracking),
@@ -215,6 +216,18 @@ def _describe_failing(failing: FailingReminder) -> dict[str, Any]:
         "failures": reminder.failures,
         "error": reminder.error,
         "is_parked": reminder.is_parked,
+        "queue": failing.queue and _describe_queue(failing.queue),
+    }
+
+
+def _describe_queue(queue: Queue) -> dict[str, Any]:
+    return {
+        "waiting": queue.progress.waiting,
+        "age": queue.age,
+        "first": queue.progress.first_tried,
+        "last": queue.progress.last_tried,
+        "running_for": queue.running_for,
+        "has_consumer": queue.has_consumer,
     }
 
 

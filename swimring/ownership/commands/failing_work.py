@@ -1,4 +1,4 @@
-"""Shows an operator the stored work that fails or is parked. It opens no key, and changes nothing.
+"""Shows an operator the stored work that fails, is parked, or waits long in a queue. It opens no key.
 
 Invariant: such work is found for as long as it is stored, whichever node owns its key.
 
@@ -21,6 +21,7 @@ from swimring.errors import LocalProtocolError
 from swimring.ownership.durable.reservations import LONGEST_RESERVATION
 from swimring.ownership.durable.row_content import read_content
 from swimring.state import for_handlers
+from swimring.state.consumers import progress_of
 from swimring.storage import Due
 
 if TYPE_CHECKING:
@@ -31,17 +32,33 @@ if TYPE_CHECKING:
     from swimring.ownership.reminders.dispatcher import ReminderDispatcher
     from swimring.service import KeyedStates
     from swimring.state import Reminders, StateCopy, StateKey, StoredReminder
+    from swimring.state.consumers import Progress
 
 MOST_ROWS: Final = 256
 """Due rows of a service that one report reads. An open dashboard asks about once a second."""
+LONG_WAIT: Final = 60.0
+"""Seconds for which the oldest record of a queue may wait before that is reported."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Queue:
+    """The records of one key that wait for a consumer."""
+
+    progress: Progress
+    age: float
+    running_for: float
+    """Seconds for which the handler has been running on this node; 0 if it does not run."""
+    has_consumer: bool
+    """False if a deploy has removed it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailingReminder:
-    """A reminder that has failed or is parked."""
+    """A reminder that has failed or is parked, or that of a queue which needs an operator."""
 
     state_key: StateKey
     reminder: StoredReminder
+    queue: Queue | None
 
 
 class FailingWork:
@@ -62,12 +79,29 @@ class FailingWork:
 
     @property
     def keys(self) -> list[StateKey]:
-        """The keys on this node with such work, in the order in which it began to fail."""
-        return list(self._dispatcher.schedule.failing)
+        """The keys on this node with such work: first those that fail, in the order in which they began to."""
+        schedule = self._dispatcher.schedule
+        lagging = (key for key in schedule.consuming if key not in schedule.failing and any(self.of_key(key)))
+        return [*schedule.failing, *lagging]
+
+    def measure_queues(self) -> tuple[dict[str, int], dict[str, float]]:
+        """Return by service the records that wait in open keys, and the age of the oldest that is not paused."""
+        waiting = dict.fromkeys(self._states, 0)
+        oldest = dict.fromkeys(self._states, 0.0)
+        schedule = self._dispatcher.schedule
+        wall_ms = self._context.wall_ms()
+        for state_key in schedule.consuming:
+            service, _ = state_key
+            for progress in filter(None, map(progress_of, schedule.reminders_of(state_key))):
+                waiting[service] = waiting.get(service, 0) + progress.waiting
+                if not progress.is_paused:
+                    oldest[service] = max(oldest.get(service, 0.0), progress.age(wall_ms))
+        return waiting, oldest
 
     def has_failed(self, state_key: StateKey, name: str) -> bool:
         """Return whether a key on this node stores a failure of a reminder ``name``."""
-        return any(failing.reminder.name == name for failing in self.of_key(state_key))
+        reminders = self._dispatcher.schedule.reminders_of(state_key)
+        return any(reminder.name == name and reminder.is_failing for reminder in reminders)
 
     def of_key(self, state_key: StateKey) -> Iterator[FailingReminder]:
         """Yield the work of a key on this node."""
@@ -79,17 +113,26 @@ class FailingWork:
 
     def _among(self, state_key: StateKey, reminders: Reminders) -> Iterator[FailingReminder]:
         for reminder in reminders:
-            if reminder.is_failing:
-                yield FailingReminder(state_key=state_key, reminder=reminder)
+            queue = self._queue_of(state_key, reminder)
+            if reminder.is_failing or (queue is not None and _needs_operator(queue)):
+                yield FailingReminder(state_key=state_key, reminder=reminder, queue=queue)
+
+    def _queue_of(self, state_key: StateKey, reminder: StoredReminder) -> Queue | None:
+        progress = progress_of(reminder)
+        if progress is None:
+            return None
+        owned = self._dispatcher.declaration_of(state_key)
+        return Queue(
+            progress=progress,
+            age=progress.age(self._context.wall_ms()),
+            running_for=self._dispatcher.running_for(state_key, reminder.name),
+            has_consumer=owned is not None and reminder.name in owned.handled,
+        )
 
     @property
     def services_with_rows(self) -> list[str]:
-        """The services of this node whose durable keys can have such work."""
-        return [
-            service
-            for service, states in self._states.items()
-            if any(owned.options.durable and owned.handled for owned in states)
-        ]
+        """The services of this node that have durable keys."""
+        return [service for service in self._states if self._rows_of(service) is not None]
 
     async def read_rows(self, service: str) -> tuple[list[StateCopy], bool]:
         """Return the first due rows of a service, and whether it has more.
@@ -108,3 +151,8 @@ class FailingWork:
             with suppress(LocalProtocolError):  # `state due` lists damaged rows
                 copies.append(read_content(row, now=self._context.boot_time())[0])
         return copies, page.after is not None
+
+
+def _needs_operator(queue: Queue) -> bool:
+    waits_long = queue.age >= LONG_WAIT and not queue.progress.is_paused
+    return waits_long or not queue.has_consumer

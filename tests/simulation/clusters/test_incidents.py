@@ -22,6 +22,7 @@ from swimring.client import connect
 from swimring.recipes import Step, WorkflowRun, Workflows
 from swimring.testing import allow, open_sim_cluster, run_simulation
 from tests.support.access.certificate_authority import Authority
+from tests.support.monitoring.failing_post import Post
 from tests.support.monitoring.prometheus import POD_MONITOR, RULES, Prometheus
 from tests.support.monitoring.sending_bank import Bank
 from tests.support.monitoring.web_requests import send_request, web
@@ -517,6 +518,17 @@ async def refused_sent_call(prometheus, tasks, *, minutes):
     await node.node.call(bank.pay, "ada", "bob", 5)
     await trio.sleep(minutes * MINUTE)
     bank.trouble = None
+    await trio.sleep((9 - minutes) * MINUTE)
+
+
+@situation("a consumer fails", "QueueStuck", minutes=9)
+@situation("a consumer fails for two minutes", minutes=2)
+async def failing_consumer(prometheus, tasks, *, minutes):
+    post = Post()
+    [node] = await prometheus.start(1, post.app)
+    await node.node.call(post.write, "ada")
+    await trio.sleep(minutes * MINUTE)
+    post.is_down = False
     await trio.sleep((9 - minutes) * MINUTE)
 
 

@@ -19,7 +19,7 @@ KEYS = [f"box{number}" for number in range(4)]
 
 async def begin_all_work(post, node, *, durable):
     """Return the subjects that each check has to name."""
-    expected = {"reminders": set(), "sent": set(), "retrying": {"flows"}}
+    expected = {"reminders": set(), "sent": set(), "queues": set(), "retrying": {"flows"}}
     for key in KEYS:  # each kind has keys of its own, so that none keeps the key of another open
         await node.call(post.remind, f"r{key}")
         await node.call(post.send, f"s{key}")
@@ -27,7 +27,7 @@ async def begin_all_work(post, node, *, durable):
         expected["sent"].add(f"key s{key} of post")
         if durable:
             await node.call(post.write, f"c{key}")
-            expected["reminders"].add(f"key c{key} of post")
+            expected["queues"].add(f"key c{key} of post")
     await post.order.start(node, "order")
     return expected
 

@@ -55,6 +55,8 @@ TITLES: Final = {
     "stuck": "Workflow runs are stuck",
     "failed": "Workflow runs have failed",
     "retrying": "Steps of workflows fail, and are tried again",
+    "queues": "Records wait for their consumers",
+    "unconsumed": "Records have no consumer",
     "reminders": "Reminders fail",
     "background": "Background work has failed",
     "tasks": "Tasks crash",
