@@ -22,8 +22,9 @@ import trio
 
 import swimring
 from swimring import Reminder, Request, Service, recipes, tracing
+from swimring.mux import Limits
 
-CANCELLABLE = {"cancellable": True} if hasattr(getattr(swimring, "Limits", None), "finish_within") else {}
+CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}
 """Releases before 0.18 refuse the word."""
 
 IS_WRITING = "WRITING_RELEASE" in os.environ
