@@ -354,6 +354,20 @@ def test_members_does_not_import_trio() -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.slow
+def test_the_help_of_the_commands_that_only_look_imports_no_client() -> None:
+    program = (
+        "import contextlib, sys\n"
+        "from swimring.cli import main\n"
+        "for command in 'members', 'lookup', 'ring', 'tail', 'top':\n"
+        "    with contextlib.suppress(SystemExit):\n"
+        "        main([command, '--help'])\n"
+        "print(sorted({'swimring.client', 'swimring.service', 'swimring.codec'} & sys.modules.keys()))\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert (done.stdout.count("Usage"), done.stdout.splitlines()[-1]) == (5, "[]")
+
+
 def test_schema_shows_what_handlers_take_and_needs_no_node(run: Run) -> None:
     status, shown, _ = run("schema", "examples/hello.py:app")
     assert status == 0

@@ -13,8 +13,6 @@ from rich.console import Console
 from rich.text import Text
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.calls import describe_not_offered
-from swimring.cli.common.client import check_service_named, run_with_client
 from swimring.cli.common.completers import ServiceOption
 from swimring.cli.common.output import (
     encodes_all,
@@ -22,7 +20,9 @@ from swimring.cli.common.output import (
     print_table,
 )
 from swimring.errors import NoSuchHandler
-from swimring.ring import CIRCLE
+lazy from swimring.calls import describe_not_offered
+lazy from swimring.cli.common.client import check_service_named, run_with_client
+lazy from swimring.ring import CIRCLE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

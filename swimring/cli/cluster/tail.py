@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from swimring._internal.control_characters import escape_line
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import describe, describe_key_change, describe_status_change, describe_withdrawals
-from swimring.cli.common.client import run_with_client
 from swimring.cli.common.output import (
     print_json,
     print_text,
 )
+lazy from swimring.builtin import describe, describe_key_change, describe_status_change, describe_withdrawals
+lazy from swimring.cli.common.client import run_with_client
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

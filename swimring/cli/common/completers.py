@@ -14,7 +14,7 @@ from cyclopts import Parameter
 from swimring.admin.options.client_options import ClientOptions, Tls
 from swimring.errors import SwimringError
 
-from .client import run_with_client
+lazy from .client import run_with_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable
