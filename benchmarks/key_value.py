@@ -4,6 +4,8 @@ Both servers run on loopback in a process of their own and keep nothing on disk.
 (``apt install redis-server``), its client redis-py with hiredis. The program with a node of its own is a third way, on
 Trio. Turns alternate in one run, and the table has medians.
 
+`get_many` reads all 1,000 keys, which are open. Its peer is a pipeline of as many GETs, without a transaction.
+
 redis-py uses a connection for each call in flight. The server of Redis could serve many such programs.
 """
 
@@ -32,10 +34,13 @@ from swimring.recipes import KeyValue
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 
-    Operation = Callable[[str], Awaitable[object]]
+    from swimring import Caller
+
+    Operation = Callable[[Any], Awaitable[Any]]
 
 ROUNDS, SIZES, CALLS, VALUE = 3, (1, 100), {1: 1_500, 100: 6_000}, "x" * 100
 KEYS = [f"key:{number}" for number in range(1_000)]
+READS_OF_ALL = 20
 CALLERS = ("redis", "swimring, asyncio", "swimring, Trio node")
 
 store = KeyValue("kv", str, replicas=0)
@@ -75,14 +80,29 @@ async def operations(caller: str, server: str) -> AsyncIterator[dict[str, Operat
 
         pool = BlockingConnectionPool(host="127.0.0.1", port=int(server), max_connections=max(SIZES))
         async with Redis(connection_pool=pool) as redis:
-            yield {"get": redis.get, "put": lambda key: redis.set(key, VALUE)}
+
+            async def get_in_pipeline(keys: list[str]) -> Any:
+                pipeline = redis.pipeline(transaction=False)
+                for key in keys:
+                    pipeline.get(key)
+                return await pipeline.execute()
+
+            yield {"get": redis.get, "put": lambda key: redis.set(key, VALUE), "get_many": get_in_pipeline}
     elif "node" in caller:
         async with open_node(cluster="bench", listen="127.0.0.1:0", join=[server]) as node:
             await node.wait_ring("kv", nodes=1)
-            yield {"get": lambda key: store.get(node, key), "put": lambda key: store.put(node, key, VALUE)}
+            yield operations_of(node)
     else:
         async with connect(server) as mesh:
-            yield {"get": lambda key: store.get(mesh, key), "put": lambda key: store.put(mesh, key, VALUE)}
+            yield operations_of(mesh)
+
+
+def operations_of(caller: Caller) -> dict[str, Operation]:
+    return {
+        "get": lambda key: store.get(caller, key),
+        "put": lambda key: store.put(caller, key, VALUE),
+        "get_many": lambda keys: store.get_many(caller, keys),
+    }
 
 
 async def measure(caller: str, server: str) -> None:
@@ -95,6 +115,7 @@ async def measure(caller: str, server: str) -> None:
 
         for key in KEYS:
             await named["put"](key)
+        get_many = named.pop("get_many")
         for name, operation in named.items():
             for at_once in SIZES:
                 began = time.perf_counter()
@@ -102,6 +123,10 @@ async def measure(caller: str, server: str) -> None:
                     for _ in range(at_once):
                         tasks.start_soon(work, operation, CALLS[at_once] // at_once)
                 figures[f"{name}, {at_once} at once"] = CALLS[at_once] / (time.perf_counter() - began)
+        began = time.perf_counter()
+        for _ in range(READS_OF_ALL):
+            assert len(await get_many(KEYS)) == len(KEYS)
+        figures[f"get_many of {len(KEYS):,} keys"] = READS_OF_ALL / (time.perf_counter() - began)
     print(json.dumps(figures))
 
 
