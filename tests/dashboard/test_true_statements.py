@@ -15,6 +15,7 @@ from tests.support.monitoring.on_call import OnCall
 from tests.support.monitoring.sending_bank import bank
 from tests.support.recipes import workflow_service
 from tests.support.recipes.workflow_shop import wait_stuck
+from tests.support.state import charging_shop
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import EXAMPLES, started, swimring, swimring_json
@@ -163,6 +164,17 @@ async def test_an_answer_reaches_only_its_own_dialog_the_focus_stays_and_a_dead_
         await site.amber.wait_ended()
         await engineer.opens("#/key?service=bank&key=ada")
         await engineer.sees("#detail .gap", "the node that serves this page does not answer")
+
+
+async def test_a_handler_that_has_outlasted_its_caller_is_marked(tmp_path):
+    async with open_site(tmp_path, f"{charging_shop.__file__}:app") as (site, engineer):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(site.mesh.call, charging_shop.hang, "ada")
+            await site.mesh.call(charging_shop.wait_hanging, "ada")
+            nursery.cancel_scope.cancel()
+        await engineer.sees("#tile-rate-more", "1 in flight")
+        await site.browser.run(CLICK, "#run button")
+        await engineer.sees("#running .call .warn", "has no caller")
 
 
 async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_from_its_dialog(tmp_path):

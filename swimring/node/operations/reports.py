@@ -328,6 +328,7 @@ def _describe_call(call: RunningCall, now: float) -> builtin_api.CallRow:
         "peer": call.peer,
         "since": now - call.began,
         "left": None if call.deadline == math.inf else call.deadline - now,
+        "has_caller": call.has_caller,
         "where": list(call.where),
         "children": [{"name": child.name, "where": list(child.where), "depth": child.depth} for child in call.children],
         "unlisted_children": call.unlisted_children,

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from swimring.errors import CallError
+    from swimring.rpc import IncomingCall
     from swimring.state import StateKey
 
     from .storage_client import OpenRow, StorageClient
@@ -33,6 +34,7 @@ _STEP: Final = 0.01
 class _Call(NamedTuple):
     state_key: StateKey
     ends_at: float
+    incoming: IncomingCall
 
 
 class StorageDeadlines(DeadlineWatch):
@@ -44,11 +46,12 @@ class StorageDeadlines(DeadlineWatch):
         self._calls: dict[Callable[[float, CallError], None], _Call] = {}
         self._timer = trio.CancelScope()
 
-    def add(self, end_by: Callable[[float, CallError], None], state_key: StateKey, deadline: float) -> None:
+    def add(self, end_by: Callable[[float, CallError], None], state_key: StateKey, call: IncomingCall) -> None:
         """Watch a call until `discard`. ``end_by(time, error)`` cancels its handler, and answers with the error."""
-        call = self._calls[end_by] = _Call(state_key, shortly_before(deadline))
-        if call.ends_at < self._timer.deadline:
-            self._timer.deadline = call.ends_at
+        ends_at = shortly_before(call.deadline)
+        self._calls[end_by] = _Call(state_key, ends_at, call)
+        if ends_at < self._timer.deadline:
+            self._timer.deadline = ends_at
 
     def discard(self, end_by: Callable[[float, CallError], None]) -> None:
         """Forget a call."""
@@ -67,6 +70,8 @@ class StorageDeadlines(DeadlineWatch):
             self._timer = trio.CancelScope(deadline=max(first, now + _STEP))
 
     def _error_for(self, call: _Call) -> StateUnavailable | None:
+        if call.incoming.ends_at > call.incoming.deadline:  # its handler outlasts the caller, and must not be cut
+            return None
         row = self._rows.get(call.state_key)
         if row is None or not row.waits:  # no task waits for a statement of this key
             return None

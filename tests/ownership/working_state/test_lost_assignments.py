@@ -1,4 +1,4 @@
-"""A field of the state that a handler assigns to its handle is reported, where a node looks for mistakes."""
+"""A field of the state that a handler assigns to its handle is refused."""
 
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple, TypedDict
@@ -19,10 +19,6 @@ class Post:
     state: str = "draft"
 
 
-def warnings_in(caplog):
-    return [one.getMessage() for one in caplog.records if getattr(one, "event", "") == "state.not_assigned"]
-
-
 @pytest.mark.parametrize("options", [{}, {"once": True}, {"shared": True}], ids=str)
 async def test_a_field_is_refused_and_other_attributes_stay_allowed(cluster, options):
     app = Service("posts")
@@ -40,8 +36,7 @@ async def test_a_field_is_refused_and_other_attributes_stay_allowed(cluster, opt
         await one.node.call(assign, "p1", "title")
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_the_entry_of_a_key_value_store_is_watched_too(cluster, caplog):
+async def test_the_entry_of_a_key_value_store_refuses_a_field_too(cluster):
     store = KeyValue("posts", Post, replicas=1)
 
     @store.on("rename", once=True)
@@ -49,9 +44,8 @@ async def test_the_entry_of_a_key_value_store_is_watched_too(cluster, caplog):
         store.of(request).title = "Tea"
 
     (one,) = await cluster.start(1, store)
-    await one.node.call(rename, "p1")
-    (warning,) = warnings_in(caplog)
-    assert "put() with a value that has the new title" in warning
+    with pytest.raises(HandlerFailed, match=r"write entry\.value\.title"):
+        await one.node.call(rename, "p1")
 
 
 def test_the_fields_of_each_kind_of_state_are_found():

@@ -310,7 +310,8 @@ async def test_a_name_counts_once_when_an_int_becomes_a_float(cluster, amounts, 
     assert await node.call(show, "ada") == 5
 
 
-async def test_a_named_handler_that_has_raised_may_make_other_calls(cluster, caplog):
+@pytest.mark.parametrize("may_differ", [False, True])
+async def test_a_named_handler_that_has_raised_keeps_its_places(cluster, may_differ):
     (app, add, show), shop = wallets(), Service("shop")
     shop.own_keys(int, durable=True)
     deliveries = []
@@ -318,14 +319,16 @@ async def test_a_named_handler_that_has_raised_may_make_other_calls(cluster, cap
     @shop.on("paid", once=True, cancellable=True)
     async def paid(request: Request) -> None:
         deliveries.append(len(deliveries) + 1)
-        await request.node.call(add, "audit", deliveries[-1])
+        with retries_may_differ() if may_differ else nullcontext():
+            await request.node.call(add, "audit", deliveries[-1])
         assert len(deliveries) > 1
 
     node = await start(cluster, 1, app, shop)
     with pytest.raises(CallError):
         await node.repeated_as("event").call(paid, "ada")
-    await node.repeated_as("event").call(paid, "ada")
-    assert (await node.call(show, "audit"), len(logged(caplog, "once.changed"))) == (3, 1)
+    with nullcontext() if may_differ else pytest.raises(CallError, match="other arguments"):
+        await node.repeated_as("event").call(paid, "ada")
+    assert await node.call(show, "audit") == (3 if may_differ else 1)
 
 
 async def test_one_idempotency_key_serves_two_topics_of_a_partition(cluster):

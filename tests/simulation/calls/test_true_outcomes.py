@@ -182,8 +182,7 @@ async def test_a_built_in_iterator_does_not_hide_the_error_of_its_call(node):
         await node.call(store.with_streams(file=Objects(map(str, range(3)))), "k", fails_after=1)
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_several_keys_that_share_one_generator_get_its_parts_and_a_warning(node, caplog):
+async def test_several_keys_cannot_share_one_generator(node):
     async def pieces():
         for _ in range(100):
             yield b"abc"
@@ -192,11 +191,9 @@ async def test_several_keys_that_share_one_generator_get_its_parts_and_a_warning
     results = await node.call_many(store.with_streams(file=b"abc"), iter(["a", "b"]))
     assert [result.value for result in results.values()] == [3, 3]
     await node.call_many(store.with_streams(file=Objects([1, 2])), ["a", "b"])
-    assert logged(caplog, "source.shared") == []
-    results = await node.call_many(store.with_streams(file=pieces()), ["a", "b"])
-    assert sum(result.value for result in results.values()) == 300
-    await node.call_many(store.with_streams(file=Objects(iter([1, 2]))), ["a", "b"])
-    assert len(logged(caplog, "source.shared")) == 2
+    for source in pieces(), Objects(iter([1, 2])):
+        with pytest.raises(LocalProtocolError, match="for_each"):
+            await node.call_many(store.with_streams(file=source), ["a", "b"])
 
 
 async def test_a_node_refuses_an_ordinary_iterator_with_the_remedy(node):

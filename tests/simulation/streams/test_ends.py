@@ -6,7 +6,7 @@ import weakref
 import pytest
 import trio
 
-from swimring import StreamLost, StreamReset
+from swimring import HandlerFailed, StreamLost, StreamReset
 from swimring.calls import SessionStream
 from tests.support.calls.stream_pairs import WINDOW, expect, logged, read_all, with_pairs
 
@@ -121,14 +121,10 @@ async def test_a_drain_does_not_wait_for_an_idle_function_of_a_reply(pairs):
 
 
 @with_pairs
-async def test_returning_a_received_reply_is_logged_once(pairs, caplog):
+async def test_returning_a_received_reply_is_an_error(pairs):
     pairs.source = b"lost on the way"
-    await pairs.caller.call(pairs.reply)
-    assert logged(caplog, "reply.dropped") == []
-    for _ in range(2):
+    with pytest.raises(HandlerFailed, match="relay returns the Reply of another call"):
         await pairs.caller.call(pairs.relay)
-    [warning] = logged(caplog, "reply.dropped")
-    assert "relay" in warning
 
 
 @with_pairs

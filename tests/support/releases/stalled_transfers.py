@@ -5,13 +5,15 @@ With ``$SEATS``, a payment has a set. With ``$NOTE``, it has a further field wit
 
 import os
 from dataclasses import dataclass
+from inspect import signature
 
 import trio
 
-from swimring import Limits, Reminder, Request, Service
+from swimring import Reminder, Request, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
 
-CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
+CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
+"""Releases before 0.18 refuse the word."""
 
 Seats = set[str] if "SEATS" in os.environ else list[str]
 WAYS = ("step", "failing step", "handler", "reminder")

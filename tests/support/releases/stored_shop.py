@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
+from inspect import signature
 from pathlib import PurePosixPath
 from typing import Annotated, NamedTuple
 from uuid import UUID
@@ -22,9 +23,8 @@ import trio
 
 import swimring
 from swimring import Reminder, Request, Service, recipes, tracing
-from swimring.mux import Limits
 
-CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}
+CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
 """Releases before 0.18 refuse the word."""
 
 IS_WRITING = "WRITING_RELEASE" in os.environ

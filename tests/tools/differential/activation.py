@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator
+from inspect import signature
 from typing import Any
 
 import trio
 
-from swimring import CallError, Limits, Request, Service
+from swimring import CallError, Request, Service
 from swimring.testing import run_simulation
 from tests.tools.differential import open_cluster_without_jitter
 
-CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
+CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
+"""Releases before 0.18 refuse the word."""
 
 KEYS = [f"k{number}" for number in range(8)]
 CLUSTER_READY_WITHIN = 10

@@ -8,17 +8,19 @@ lines are sorted. So the outcomes do not depend on how the simulation draws its 
 from __future__ import annotations
 
 import random
+from inspect import signature
 from typing import Any
 
 import trio
 
-from swimring import Limits, Request, Service
+from swimring import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 from tests.support.state.scripted_handlers import Account, Declined, Script
 from tests.tools.differential import keep_task_order
 
-CANCELLABLE = {"cancellable": True} if hasattr(Limits, "finish_within") else {}  # release 0.17 refuses the word
+CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
+"""Releases before 0.18 refuse the word."""
 
 KEYS = 60
 WORDS = [

@@ -2,7 +2,7 @@
 
 This handler passes its test. Yet if the node crashes after the charge, the caller repeats the call, and pays twice:
 
-    @app.on("pay", once=True)
+    @app.on("pay", once=True, cancellable=False)
     async def pay(request, cents):
         await bank.charge(cents)
         paid.of(request).state += cents
