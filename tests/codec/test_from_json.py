@@ -66,6 +66,14 @@ def test_the_items_of_a_long_list_are_read_as_each_is_alone(kind, usual, odd):
     assert read([items]) == read([[item] for item in items])
 
 
+def test_a_long_list_names_the_place_of_its_first_mistake_and_stays_as_it_was_sent():
+    schemas, items = Schemas(), [{"price": "1.5"} for _ in range(20)]
+    items[12] = items[15] = {"count": 1, "price": "1,5"}
+    with pytest.raises(ShapeError) as caught:
+        JsonReader(schemas.of(list[Row]), schemas.definitions).read(items)
+    assert (caught.value.path, items[0]) == ((12, "price"), {"price": "1.5"})
+
+
 def test_many_small_objects_that_need_no_conversion_are_not_read_one_by_one():
     schemas = Schemas()
     items = [[{"count": 1, "share": 0.5}, {}]] * 100
