@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 import pytest
 import trio
 
-from swimring import CallError, NodeClosed, Overloaded, Request, StorageError
+from swimring import CallError, ConfigError, NodeClosed, Overloaded, Request, StorageError
 from swimring.ownership.expiry import clean_up
 from swimring.ownership.leases import open_records
 from swimring.rpc import AttemptCalls
@@ -296,7 +296,7 @@ async def test_a_name_without_an_age_leaves_a_receipt(cluster):
     (one,) = await cluster.start(1, shop.wallets)
     await one.node.repeated_as("order").call(shop.debit, "ada", 100)
     await shop.forget(one.node)
-    assert stored_records(cluster) == 1
+    assert stored_records(cluster) == 2  # that of its answer, and that of its place
 
 
 @pytest.mark.parametrize("one_at_a_time", [True, False])
@@ -319,7 +319,7 @@ async def test_receipts_end_and_their_table_stays_flat_under_churn(cluster, monk
         await one.node.repeated_as(f"o{number}", age=0).call(shop.debit, f"k{number % 3}", 1)
         await trio.sleep(15)
         counts.append(stored_records(cluster))
-    assert 15 <= min(counts[40:]) <= max(counts) <= 30
+    assert 30 <= min(counts[40:]) <= max(counts) <= 60  # each call leaves two
     assert RECEIPTS_LAST < clean_up.PURGE_DELAY
 
 
@@ -334,17 +334,19 @@ async def test_a_node_without_the_table_warns_once_and_follows_the_rule_for_keys
     assert len(events(caplog, "once.no_receipts")) == 1
 
 
-@pytest.mark.parametrize("failures", [3, 1_000], ids=["passing", "lasting"])
-async def test_a_builtin_storage_that_cannot_get_its_table_stops_the_start(cluster, caplog, failures):
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_a_builtin_storage_that_cannot_get_its_table_stops_the_start(cluster, caplog, is_refused):
     shop, storage = Shop(), cluster.database.connect("n1")
-    errors = [StorageError(storage.name, "the connection was lost")] * failures
+    errors = [StorageError(storage.name, "the connection was lost")] * 3
+    if is_refused:
+        errors = [ConfigError("storage", storage.name, "An administrator creates them with: CREATE TABLE")]
 
     async def prepare_records():
         if errors:
             raise errors.pop()
 
     storage.prepare_records = prepare_records
-    with pytest.raises(StorageError, match="connection was lost") if failures > 3 else nullcontext():
+    with pytest.raises(ConfigError, match="CREATE TABLE") if is_refused else nullcontext():
         await cluster.start(1, shop.wallets, storage=storage)
     assert events(caplog, "once.no_receipts") == []
 
