@@ -83,8 +83,8 @@ class Cluster(Protocol):
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         ...
 
-    async def settled(self, *, sent_calls: bool = False) -> float:
-        """Wait until all `awake` nodes agree on members and rings, and with ``sent_calls`` until those have arrived."""
+    async def settled(self, *, sent_calls: bool = False, consumers: bool = False) -> float:
+        """Wait until all `awake` nodes agree on members and rings, and if asked until their queues are empty."""
         ...
 
     def load[T](

@@ -34,7 +34,7 @@ from swimring.service import Middleware, ResourceReplacement, Service, builtin_a
 from swimring.swim import Member, Status, records_from_wire
 from swimring.testing.clusters.cluster_node import BaseCluster, check_count
 from swimring.testing.clusters.load import open_load
-from swimring.testing.clusters.sent_calls import wait_for_sent_calls
+from swimring.testing.clusters.queues import wait_for_queues
 from swimring.testing.clusters.skips import SkipsUnsupported, skip, skip_on_processes
 from swimring.testing.clusters.web_setup import LOOPBACK, no_web_server, reserve_port, take_web_settings
 from swimring.testing.world.runtime.call_log import CallLog, CallRecorder
@@ -571,22 +571,23 @@ class RealCluster(BaseCluster[RealNode], SkipsUnsupported):
             raise ConfigError("service", None, f"name one of: {', '.join(sorted(self._services)) or 'none'}")
         return next(iter(self._services))
 
-    async def settled(self, *, sent_calls: bool = False) -> float:
+    async def settled(self, *, sent_calls: bool = False, consumers: bool = False) -> float:
         """Wait until all `awake` nodes and the test see exactly each other alive, and rings have followed.
 
         Args:
             sent_calls: whether to wait also until each call of ``own.send`` has arrived, with those that it sends.
+            consumers: whether to wait also until each record is consumed. A consumer that is paused is passed over.
 
         Returns:
             The seconds it took.
 
         Raises:
-            AssertionError: it took more than 120 s. The text lists the views, or the waiting calls.
+            AssertionError: it took more than 120 s. The text lists the views, or what waits and why.
         """
         began = trio.current_time()
         await self._wait_for_agreement()
-        if sent_calls:
-            await wait_for_sent_calls(lambda: self.awake, within=SETTLES_WITHIN)
+        if sent_calls or consumers:
+            await wait_for_queues(lambda: self.awake, sent_calls=sent_calls, consumers=consumers, within=SETTLES_WITHIN)
         return trio.current_time() - began
 
     async def _wait_for_agreement(self) -> None:

@@ -52,7 +52,7 @@ from swimring.testing.clusters.cluster_node import (
 )
 from swimring.testing.clusters.load import open_load
 from swimring.testing.clusters.plan_runner import PlanRunner
-from swimring.testing.clusters.sent_calls import wait_for_sent_calls
+from swimring.testing.clusters.queues import wait_for_queues
 from swimring.testing.clusters.skips import skip
 from swimring.testing.clusters.web_setup import (
     SIMULATED_PORT,
@@ -763,17 +763,18 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         return {node.name: node.node.lookup(key, service=service).name for node in awake_nodes(self)}
 
-    async def settled(self, *, sent_calls: bool = False) -> float:
+    async def settled(self, *, sent_calls: bool = False, consumers: bool = False) -> float:
         """Wait until all `awake` nodes see exactly each other alive and have the same rings.
 
         Args:
             sent_calls: whether to wait also until each call of ``own.send`` has arrived, with those that it sends.
+            consumers: whether to wait also until each record is consumed. A consumer that is paused is passed over.
 
         Returns:
             The virtual time it took, in seconds.
 
         Raises:
-            AssertionError: it took more than 600 virtual seconds. The text lists the views, or the waiting calls.
+            AssertionError: it took more than 600 virtual seconds. The text lists the views, or what waits and why.
         """
         began = trio.current_time()
         with trio.move_on_after(SETTLES_WITHIN) as wait:
@@ -781,9 +782,13 @@ class SimCluster(PlanRunner[SimNode], ExplainsWrongNames):
                 await self._change.wait()
         if wait.cancelled_caught:
             raise AssertionError(f"not settled within {SETTLES_WITHIN:.0f} s: {'; '.join(self._views())}")
-        if sent_calls:
-            await wait_for_sent_calls(
-                lambda: awake_nodes(self), within=SETTLES_WITHIN, has_transfers=self._has_transfers
+        if sent_calls or consumers:
+            await wait_for_queues(
+                lambda: awake_nodes(self),
+                sent_calls=sent_calls,
+                consumers=consumers,
+                within=SETTLES_WITHIN,
+                has_transfers=self._has_transfers,
             )
         return trio.current_time() - began
 
