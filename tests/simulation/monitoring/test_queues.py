@@ -72,7 +72,7 @@ async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_s
     (words,) = await found(port)
     assert words.startswith("its queue letters has 2 records, and the oldest has waited for 100 s")
     assert words.endswith("record 2 has failed once, last with ConnectionError")
-    assert (await due(port)).consumers == ((b"ada", "letters", 2, 2, 2, 1, "ConnectionError: MARK"),)
+    assert (await due(port)).consumers == ((b"ada", "letters", 2, 2, 2, 1, "ConnectionError: MARK", False),)
 
     mail.is_mended = True
     await restart(port, retry=("letters", None))
