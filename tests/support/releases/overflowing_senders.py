@@ -12,7 +12,7 @@ app = Service("wallets")
 keys = app.own_keys(list[int], durable=True, sends=True)
 
 
-@app.on("send", once=True, cancellable=True)
+@app.on("send", once=True)
 async def send(request: Request, first: int, count: int, size: int = LARGE) -> None:
     for number in range(first, first + count):
         await keys.of(request).send(receive, f"wall of {request.key_text}", number, bytes(size), size)
@@ -25,7 +25,7 @@ async def receive(request: Request, number: int, load: bytes, size: int) -> None
     keys.of(request).state.append(number if len(load) == size else -1)
 
 
-@app.on("delete", once=True, cancellable=True)
+@app.on("delete", once=True)
 async def delete(request: Request) -> None:
     await keys.of(request).delete()
 
