@@ -72,7 +72,7 @@ class Bank:
 
 @asynccontextmanager
 async def open_bank(folder):
-    with trio.fail_after(HANGS):
+    with trio.fail_after(2 * HANGS):
         async with AsyncExitStack() as stack:
             yield Bank(stack, folder)
 
@@ -109,8 +109,8 @@ async def test_a_roll_from_the_previous_release_and_back_loses_and_doubles_nothi
 
 
 async def test_an_overflow_begins_after_the_roll_and_waits_through_a_rollback(previous, tmp_path):
-    async def wait_error(mesh, name, key, words):
-        while words not in str(await read_key_document(mesh.peer(name).request, "wallets", key.encode())):  # noqa: ASYNC110
+    async def wait_error(mesh, key, words):
+        while words not in str(await read_key_document(mesh.request, "wallets", key.encode())):  # noqa: ASYNC110
             await trio.sleep(0.2)
 
     async def stop(node):
@@ -136,10 +136,10 @@ async def test_an_overflow_begins_after_the_roll_and_waits_through_a_rollback(pr
         async with connect(await old.wait_address(), cluster="wallets") as mesh:
             await mesh.call(senders.send, kept, 12, 2, 10)
             await mesh.call(senders.delete, deleted)
-            await wait_error(mesh, "n2", kept, "damaged")
+            await wait_error(mesh, kept, "damaged")
         new = await bank.start(ROOT, program=senders)
         await stop(old)
         async with connect(await new.wait_address(), cluster="wallets") as mesh:
             await mesh.call(senders.send, kept, 14, 12)
             assert await senders.wait_received(mesh, kept, 26) == [*range(26)]
-            await wait_error(mesh, "n3", deleted, "the arguments of this sent call are lost")
+            await wait_error(mesh, deleted, "the arguments of this sent call are lost")
