@@ -43,7 +43,10 @@ new EventSource("api/events").addEventListener("cluster", ({ data }) => {
   const named = cases.flatMap(([check, subjects]) => subjects.map(({ name }) => `${check} ${name}`));
   reports.push({ nodes: nodes.length, named });
 })"""
-PARKED = '{"key": "eve", "state": 0, "reminders": [{"name": "mail", "due": 0, "lost": 7, "parked": true}]}\n'
+PARKED = """{"format": "swimring states", "version": 1, "service": "post"}
+{"key": "eve", "state": 0, "reminders": [{"name": "mail", "due": 0, "lost": 7, "parked": true}]}
+{"exported": 1}
+"""
 
 
 def tls_options(tls):
@@ -114,7 +117,7 @@ async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_l
         await office.mesh.call(post.send, sender)
         await office.mesh.call(post.write, queue)
         (tmp_path / "parked.jsonl").write_text(PARKED)
-        await office.run("state", "import", "post", str(tmp_path / "parked.jsonl"))
+        await office.run("state", "import", str(tmp_path / "parked.jsonl"))
         await engineer.sees("[data-check=reminders] li", f"key {reminded} of post: its reminder mail has failed")
         await engineer.sees("[data-check=sent] li", "last with ConnectionError")
         await engineer.sees("[data-check=queues] li", "record 1 has failed 2 times, last with ConnectionError")

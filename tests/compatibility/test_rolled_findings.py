@@ -1,0 +1,71 @@
+"""The dashboards, ``doctor`` and ``state due`` of both releases, in a cluster with a node of each."""
+
+import json
+import sys
+from contextlib import AsyncExitStack
+
+import httpx
+import trio
+
+from swimring.client import connect
+from tests.compatibility.test_rolling_upgrade import ROOT, start
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment
+
+PROGRAM = """
+from swimring import Reminder, Request, Service
+
+app = Service("app")
+boxes = app.own_keys(int, durable=True)
+
+@app.on("remind", once=True)
+async def remind(request: Request) -> None:
+    await boxes.of(request).remind("mail", after=0)
+
+@boxes.on_reminder("mail", once=False)
+async def mail(request: Request, reminder: Reminder) -> None:
+    raise ConnectionError("down")
+"""
+
+
+async def read_command(version, *arguments):
+    command = [sys.executable, "-m", "swimring", *arguments, "--json"]
+    environ = {**environment(), "PYTHONPATH": str(version)}
+    return json.loads((await trio.run_process(command, env=environ, cwd=version, capture_stdout=True)).stdout)
+
+
+def subjects_of(report):
+    cases = (case for group in report["findings"] for case in group["cases"])
+    return {subject["name"] for case in cases for subject in case["subjects"]}
+
+
+async def test_each_release_reads_the_reports_of_the_other_and_todays_says_what_it_lacks(previous, tmp_path):
+    (program := tmp_path / "boxes_app.py").write_text(PROGRAM)
+    settings = {"program": program, "storage": tmp_path / "boxes.db", "options": ("--admin", "127.0.0.1:0")}
+    with trio.fail_after(3 * HANGS):
+        async with AsyncExitStack() as stack:
+            old = await start(stack, previous, "old", "127.0.0.1:1", **settings)
+            address = await old.wait_address()
+            new = await start(stack, ROOT, "new", address, **settings)
+            mesh = await stack.enter_async_context(connect(address))
+            web = await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=None))
+            await mesh.wait_ring("app", nodes=2)
+            keys = {mesh.ring("app").lookup(key): key for key in map(str, range(100))}
+            for key in keys.values():
+                await mesh.request({"ns": "app", "cmd": "remind", "key": key})
+
+            async def wait_named(node, subjects):
+                url = (await node.wait_said("can be watched at")).split()[-1] + "api/cluster"
+                while not subjects <= subjects_of(report := (await web.get(url)).json()):  # noqa: ASYNC110 - as a page
+                    await trio.sleep(0.5)
+                return report
+
+            report = await wait_named(new, {f"key {key} of app" for key in keys.values()})
+            assert report["without_failing_work"] == 1
+            await wait_named(old, {"app reminder mail"})
+            for version in previous, ROOT:
+                due = await read_command(version, "state", "due", "--join", address)
+                assert sum(row["due"] for row in [*due["due"], *due.get("retries", ())]) == 2
+            findings = await read_command(ROOT, "doctor", "--join", address)
+            errors = {found["subject"]: found["found"] for found in findings if found["check"] == "reminders"}
+            assert errors[f"key {keys['new']} of app"].endswith("last with ConnectionError: down")
