@@ -131,8 +131,12 @@ class FailingWork:
 
     @property
     def services_with_rows(self) -> list[str]:
-        """The services of this node that have durable keys."""
-        return [service for service in self._states if self._rows_of(service) is not None]
+        """The services of this node whose durable keys have reminders, sent calls or records."""
+        return [
+            service
+            for service, states in self._states.items()
+            if any(owned.options.durable and (owned.handled or owned.record_kinds) for owned in states)
+        ]
 
     async def read_rows(self, service: str) -> tuple[list[StateCopy], bool]:
         """Return the first due rows of a service, and whether it has more.
