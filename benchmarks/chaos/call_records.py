@@ -72,10 +72,13 @@ class Book:
         """Return the ``most`` keys with the most increments."""
         return sorted(self.began, key=lambda key: (-self.began[key], key))[:most]
 
-    def complaint(self, key: str, value: int, *, exact: bool) -> str | None:
-        """Describe what is wrong with the final value of a key; None if it is right."""
+    def complaint(self, key: str, value: int) -> str | None:
+        """Describe what is wrong with the final value of a key; None if it is right.
+
+        A call that has failed with ``maybe_executed`` may have counted. `failures` reports such calls on their own.
+        """
         least = self.acknowledged[key]
-        limit = least if exact else least + self.maybe[key]
+        limit = least + self.maybe[key]
         return None if least <= value <= limit else f"{key}: {value}, not {least} to {limit}"
 
 

@@ -129,7 +129,7 @@ class LoadGenerator:
         more = {"skipped": self._skipped, "wrong": self._book.wrong[:20], "reads_asked_again": self._asked_again}
         return {**summary(self._records), **more}
 
-    async def verify(self, *, exact: bool, patience: float = 60.0, most: int = 10_000) -> dict[str, Any]:
+    async def verify(self, *, patience: float = 60.0, most: int = 10_000) -> dict[str, Any]:
         counted = self._book.counted(most)
         keys, lost = iter(counted), []
 
@@ -138,7 +138,7 @@ class LoadGenerator:
                 complaint: str | None = f"{key}: not to be read within {patience:.0f} s"
                 with suppress(TimeoutError):
                     async with asyncio.timeout(patience):
-                        complaint = self._book.complaint(key, await self._read(key), exact=exact)
+                        complaint = self._book.complaint(key, await self._read(key))
                 if complaint is not None:
                     lost.append(complaint)
 

@@ -131,7 +131,7 @@ class LoadGenerator:
         return max(longest_wait(self.records, *span) for span in spans)
 
     async def verify(
-        self, nursery: trio.Nursery, *, exact: bool, patience: float = 60.0, most: int = 10_000
+        self, nursery: trio.Nursery, *, patience: float = 60.0, most: int = 10_000
     ) -> dict[str, Any]:
         """Read up to ``most`` keys, the most incremented first, and compare them with the acknowledged calls."""
         counted = self.book.counted(most)
@@ -141,7 +141,7 @@ class LoadGenerator:
             for key in keys:
                 with trio.fail_after(patience):
                     value = await self._node.call(self._read, key)
-                if (complaint := self.book.complaint(key, value, exact=exact)) is not None:
+                if (complaint := self.book.complaint(key, value)) is not None:
                     lost.append(complaint)
 
         async with trio.open_nursery() as hands:

@@ -90,7 +90,7 @@ async def scale(plan: Plan) -> Found:
         load = await scene.end()
         await traffic.wait_quiet(few, busy=0)
         at_last = await ask("inventory", names=few, keys=plan.keys, within=LONG)
-        checked = await ask("verify", exact=True, within=LONG)
+        checked = await ask("verify", within=LONG)
         broken = [*failures(load, allow_maybe=False), *losses(load, checked), *complaints(scene), *traffic.complaints()]
     figures = {
         **load,

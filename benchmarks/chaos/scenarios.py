@@ -161,7 +161,7 @@ async def rolling_in(scene: Scene) -> tuple[dict[str, Any], list[str]]:
             scene.note("settled")
     await trio.sleep(plan.pause)
     load = await scene.end()
-    checked = await scene.asker.do("verify", exact=True)
+    checked = await scene.asker.do("verify")
     figures = {**load, **checked, "restarts": len(handing_over), "longest_drain": max(handing_over)}
     return figures, [*failures(load, allow_maybe=False), *losses(load, checked)]
 
@@ -199,7 +199,7 @@ async def kill_in(scene: Scene) -> tuple[dict[str, Any], list[str]]:
         scene.note("settled")
     await trio.sleep(plan.pause)
     load = await scene.end()
-    checked = await scene.asker.do("verify", exact=False)
+    checked = await scene.asker.do("verify")
     figures = {**load, **checked, "kills": kills, "declared_dead_after": max(declared, default=None)}
     return figures, [*failures(load, allow_maybe=True), *losses(load, checked)]
 
@@ -222,7 +222,7 @@ async def freeze(plan: Plan) -> Found:
             await scene.settled()
         await trio.sleep(plan.pause)
         load = await scene.end()
-        checked = await scene.asker.do("verify", exact=False)
+        checked = await scene.asker.do("verify")
         waited = await scene.asker.do("longest_wait", spans=dead)
         figures = {
             **load,
@@ -254,7 +254,7 @@ async def zombie(plan: Plan) -> Found:
                 scene.resume(victim)
                 await scene.settled()
             load = await scene.end()
-            checked = await scene.asker.do("verify", exact=False)
+            checked = await scene.asker.do("verify")
             said = complaints(scene)
         tried, taken = table.old_writes()
     figures = {**load, **checked, "old_writes_tried": tried, "old_writes_taken": taken}

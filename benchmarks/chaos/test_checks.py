@@ -49,14 +49,14 @@ def test_a_counter_lies_between_acknowledged_and_possibly_executed_calls() -> No
     book.began["k"], book.acknowledged["k"] = 5, 3
     book.fail("k", "Unavailable maybe")
     book.fail("k", "late")
-    assert [book.complaint("k", value, exact=False) is None for value in range(2, 7)] == [
+    assert [book.complaint("k", value) is None for value in range(2, 7)] == [
         False,
         True,
         True,
         True,
         False,
     ]
-    assert book.complaint("k", 4, exact=True) == "k: 4, not 3 to 3"
+    assert book.complaint("k", 6) == "k: 6, not 3 to 5"
     book.fail("k", "Unavailable refused")
     assert (book.maybe["k"], book.refused["k"]) == (2, 1)
 
