@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -219,3 +220,38 @@ async def test_a_wrong_option_for_giving_up_is_refused(cluster, name, value):
     with pytest.raises(ConfigError, match=name):
         async with cluster.load(Register().write, rate=1, **{name: value}):
             pass
+
+
+class SoldOut(TypeError):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("error", "look", "fails"),
+    [
+        (TypeError, repr, True),
+        (TypeError, lambda load: load.acknowledged, True),
+        (TypeError, lambda load: load.failed_unexplained, False),
+        (TypeError, lambda load: load.records, False),
+        (SoldOut, repr, False),
+        (RuntimeError, repr, False),
+    ],
+)
+def test_an_error_of_programming_fails_a_test_that_does_not_look_at_the_errors(error, look, fails) -> None:
+    app = Service("shop", errors=[SoldOut])
+
+    @app.on("buy")
+    async def buy(request: Request, number: int) -> None:
+        if number == 1:
+            raise error("of the second call")
+
+    async def main() -> None:
+        async with open_sim_cluster() as cluster:
+            await cluster.start(1, app)
+            async with cluster.load(lambda node, number: node.call(buy, "k", number), rate=50, only=[0, 1]) as load:
+                await trio.sleep(1)
+            look(load)
+
+    failure = pytest.RaisesExc(AssertionError, match=r"call 1 of .*TypeError")
+    with pytest.RaisesGroup(failure, flatten_subgroups=True) if fails else nullcontext():
+        run_simulation(main, seed=0)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.errors import CallError
-from swimring.testing.clusters.load import Outcome
+from swimring.testing.clusters.load import Outcome, records_of
 from swimring.testing.histories.linearizability import NotLinearizable
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def _failures(log: CallLog, loads: Sequence[Load[Any]], errors: Sequence[BaseExc
     if named:
         yield _Failure(title="the error names a key", keys=[min(named, key=lambda key: (text.index(key), key))])
     for load in loads:
-        for record in sorted(load.records, key=lambda record: record.number):
+        for record in sorted(records_of(load), key=lambda record: record.number):
             if record.outcome in {Outcome.UNEXPLAINED, Outcome.UNFINISHED}:
                 yield _of_load(log, load, record, f"raised {record.error!r:.200}" if record.error else "did not end")
 

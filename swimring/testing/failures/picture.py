@@ -13,7 +13,7 @@ import reprlib
 from html import escape
 from typing import TYPE_CHECKING, Final
 
-from swimring.testing.clusters.load import Outcome
+from swimring.testing.clusters.load import Outcome, records_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -185,7 +185,7 @@ def _calls(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
         outcome = "has an unknown outcome" if call.ended == math.inf else f"returned {_VALUES.repr(call.result)}"
         kind = "unknown" if call.ended == math.inf else "ok"
         yield lanes.line(f"call {kind}", f"{call.operation} {outcome}", (call.time, y), (call.time + call.latency, y))
-    records = [record for load in cluster.loads for record in load.records]
+    records = [record for load in cluster.loads for record in records_of(load)]
     # The acknowledged calls come first, so that they are the first to be cut off.
     records.sort(key=lambda record: (record.outcome is not Outcome.ACKNOWLEDGED, record.began))
     for record in records[-_MOST_CALLS:]:

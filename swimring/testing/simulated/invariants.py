@@ -19,7 +19,7 @@ from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import NodeClosed
 from swimring.swim import Status
 from swimring.testing.clusters.cluster_node import awake_nodes, running_nodes
-from swimring.testing.clusters.load import Outcome
+from swimring.testing.clusters.load import Outcome, records_of
 from swimring.testing.world.runtime.gaps import open_gap
 
 from .rule_forms import makes_invariant
@@ -106,7 +106,7 @@ def acknowledged_survive[T](
     def acknowledged_survive(cluster: SimCluster) -> Iterator[str]:
         if not _is_quiet(cluster, quiet_for, "acknowledged_survive"):
             return
-        for record in load.records:
+        for record in records_of(load):
             if record.outcome is Outcome.ACKNOWLEDGED and not survives(record):
                 yield f"call {record.number} of {record.asker} was told {record.value!r} at {_end(record):.3f} s: gone"
 

@@ -50,7 +50,7 @@ from swimring.testing.clusters.cluster_node import (
     check_count,
     running_nodes,
 )
-from swimring.testing.clusters.load import open_load
+from swimring.testing.clusters.load import check_mistakes, open_load
 from swimring.testing.clusters.plan_runner import PlanRunner
 from swimring.testing.clusters.queues import wait_for_queues
 from swimring.testing.clusters.skips import skip
@@ -1042,6 +1042,7 @@ async def open_sim_cluster(
             if assertions := cluster._failed_assertions:  # noqa: SLF001 - of this module
                 raise BaseExceptionGroup("assertions have failed beside nodes that were then killed", assertions)
             cluster.check_once(chosen)
+            check_mistakes(cluster.loads)
 
 
 # ---------------------------------------------------------------------------------------------------------------- leaks
