@@ -81,7 +81,7 @@ def test_an_accepted_name_counts_its_trials_and_its_lost_replies():
 
 def test_a_plain_crash_needs_no_explanation():
     run = ended_with()
-    run.record.passages[CRASH.point, CRASH.number] = SimpleNamespace(action="sleep", step=None)
+    run.record.passages[CRASH.point, CRASH.number] = SimpleNamespace(action="commit", step=None, host="n1")
     assert list(reports.explain(Script(), run, run)) == []
 
 

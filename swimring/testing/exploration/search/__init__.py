@@ -45,8 +45,8 @@ Read in this order. The folder starts no simulation: `runs.RunTrial` is all that
 A *key* is an actor of swimring, and a *cast* is a call without a reply. A key *in memory* has state that is not saved.
 
 The code marks each named case with ``# case:``. They have tests in ``test_search_cases.py``,
-``test_explored_programs.py``, ``test_explored_web.py``, ``test_explored_keys.py`` and
-``test_leaks_and_stamps.py``. The last column is for a usual search:
+``test_explored_programs.py``, ``test_explored_web.py``, ``test_explored_keys.py``,
+``test_explored_repetitions.py`` and ``test_leaks_and_stamps.py``. The last column is for a usual search:
 
     wrong result    a crash makes the test fail, and the same waits without it do not        the test fails
     reported fault  the test ends with the error that reports the fault, as ConnectionLost   undecided
@@ -63,6 +63,9 @@ The code marks each named case with ``# case:``. They have tests in ``test_searc
     clock behind    a machine whose clock is behind turns two times around                   warns
     opposite locks  two steps that are made to overlap both hang                             the test fails
     slow poller     an overlap lasts until work in the background has seen it                the test fails
+    stale cache     a read has overlapped a write, and is still old when it is asked again   the test fails
+    late retry      a write comes between an idempotent write and its retry, which counts    the test fails
+    left half done  a caller leaves for good, and only some later answers show its call      warns
     other order     an overlap gives the answers of the opposite order                       survived
     broken global   after an extra trial, the test fails even without a fault                no verdict
 """

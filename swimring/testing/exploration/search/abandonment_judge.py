@@ -62,7 +62,7 @@ def judge_abandonment(trial: Trial, run_trial: RunTrial, script: Script, control
         return judge_run(short)
     if not short.errors or controls.explain_early(run_trial(short.trial.prompted(script))):
         return judge_run(short, Evidence.NOTHING_LEFT_BEHIND)
-    if short.timeline.last_work_in_gap > short.timeline.recovered - short.trial.gap / 2:  # a poller is at work
+    if short.has_work_late_in_gap:  # a poller is at work
         return judge_run(short, Evidence.CLEANUP_MAY_FOLLOW)
     latest = run_trial(trial.prompted(script))
     if controls.match(outcome_of(latest)):

@@ -9,8 +9,7 @@ A fault begins at one point of the program, which has a name:
 
 The code calls the test's own calls steps; the text says "call".
 
-`TRAITS` has a row for each kind, and `is_extra` says whether a trial is ordinary or extra. `_SYNTAX`, at the end, has a
-few words on what each kind does.
+`TRAITS` has a row for each kind, and `is_extra` says whether a trial is ordinary or extra.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from swimring.testing.world.runtime.fault_points import SAVE
 CALL: Final = "at the call of "
 REPLY: Final = "at the reply of "
 STREAM: Final = "at the stream of "
+OPEN_STREAM: Final = "at the open stream of "
 OPENING: Final = "at the opening of "
 CLOCK: Final = "at the clock of "
 TURN: Final = "at the turn of "
@@ -53,8 +53,11 @@ class Kind(StrEnum):
     MUTE = auto()
     CANCEL = auto()
     ABANDON = auto()
+    LEAVE = auto()
+    ORPHAN = auto()
     SKEW = auto()
     OVERLAP = auto()
+    RETRY = auto()
 
 
 class Effect(Enum):
@@ -82,43 +85,72 @@ class Check(Enum):
     """For a race of two steps: both are sent one after the other."""
     LONGER_GAPS = auto()
     """For a step that is given up: its partner is sent ever later."""
+    ALL_OR_NOTHING = auto()
+    """For a step that is given up and never repeated: it is not sent at all, or runs to its end."""
 
 
 class Traits(NamedTuple):
-    """How the search treats a kind of fault. Outside this module and `kinds`, it mostly reads these, not the kind."""
+    """One kind of fault. Outside this module and `kinds`, the search mostly reads these, and not the kind."""
 
+    words: str
+    """Its name in a report, for a reader who does not know the manual."""
+    points: str
+    """A pattern for the beginning of the points at which it can begin."""
     effect: Effect
-    check: Check
-    always_extra: bool
+    check: Check = Check.CONTROL_RUNS
+    suffix: str = ""
+    """A pattern for what may follow the number in its text."""
+    always_extra: bool = False
     """Whether all its trials are extra ones. A new kind begins so, and then fails no search that is not strict."""
-    harms_one_node: bool
+    harms_one_node: bool = False
     """Whether it damages the resources of one node. Its extra trials then send all steps without a key there."""
 
 
+_AWAIT: Final = "at (?!the )"
+"""Matches "at pay+3". All other points that begin with "at" go on with "the", as "at the call of" does."""
+_IN_HANDLER: Final = f"{REPLY}|{_AWAIT}"
+_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPEN_STREAM}|{OPENING}|{CLOCK}|{TURN})(?:at|after|before) "
+"""Matches the points at which a whole process can be hit: a line of the user, a commit, or the end of a handler."""
+_NUMBER: Final = "[1-9][0-9]{0,8}"
+_UNTIL: Final = f"(?: until call (?P<until>{_NUMBER}))?"
+_PARTNER: Final = f" with call (?P<partner>{_NUMBER})"
+
 # fmt: off
 TRAITS: Final = {
-    Kind.CRASH:     Traits(Effect.HOST_FAULT, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.PARTITION: Traits(Effect.HOST_FAULT, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.PAUSE:     Traits(Effect.HOST_FAULT, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.FREEZE:    Traits(Effect.HOST_FAULT, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.STALL:     Traits(Effect.MOVES_KEYS, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.DRAIN:     Traits(Effect.MOVES_KEYS, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.ROLL:      Traits(Effect.MOVES_KEYS, Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.BLACKOUT:  Traits(Effect.MOVES_KEYS, Check.CONTROL_RUNS,  always_extra=True,  harms_one_node=False),
-    Kind.REFUSE:    Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.OUTAGE:    Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.LOSE:      Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.BREAK:     Traits(Effect.RAISES,     Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.DELAY:     Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.DEFER:     Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.CLOG:      Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.MUTE:      Traits(Effect.IS_LATE,    Check.CONTROL_RUNS,  always_extra=False, harms_one_node=False),
-    Kind.CANCEL:    Traits(Effect.NO_ERROR,   Check.CONTROL_RUNS,  always_extra=True,  harms_one_node=True),
-    Kind.ABANDON:   Traits(Effect.NO_ERROR,   Check.LONGER_GAPS,   always_extra=True,  harms_one_node=True),
-    Kind.SKEW:      Traits(Effect.NO_ERROR,   Check.GREATER_SKEW,  always_extra=True,  harms_one_node=False),
-    Kind.OVERLAP:   Traits(Effect.NO_ERROR,   Check.SERIAL_ORDERS, always_extra=False, harms_one_node=True),
+    Kind.CRASH:     Traits("a crash", _OF_HOST, Effect.HOST_FAULT, suffix=_UNTIL),
+    Kind.PARTITION: Traits("a partition", _OF_HOST, Effect.HOST_FAULT),
+    Kind.PAUSE:     Traits("a pause", _OF_HOST, Effect.HOST_FAULT),
+    Kind.FREEZE:    Traits("a freeze", _OF_HOST, Effect.HOST_FAULT),
+    Kind.STALL:     Traits("a long pause of the process", _OF_HOST, Effect.MOVES_KEYS, suffix=_UNTIL),
+    Kind.DRAIN:     Traits("an orderly restart of the process", _OF_HOST, Effect.MOVES_KEYS),
+    Kind.ROLL:      Traits("a rolling restart of all nodes", REPLY, Effect.MOVES_KEYS),
+    Kind.BLACKOUT:  Traits("a crash of all nodes", REPLY, Effect.MOVES_KEYS, always_extra=True),
+    Kind.REFUSE:    Traits("Unreachable", f"{CALL}|{OPENING}", Effect.RAISES),
+    Kind.OUTAGE:    Traits("Unreachable for every attempt", CALL, Effect.RAISES, suffix=_UNTIL),
+    Kind.LOSE:      Traits("a lost connection", f"{CALL}|{REPLY}", Effect.RAISES),
+    Kind.BREAK:     Traits("StreamLost", f"{STREAM}|{OPEN_STREAM}", Effect.RAISES, suffix=_UNTIL),
+    Kind.DELAY:     Traits("a delay", f"{CALL}|{OPENING}|{_IN_HANDLER}", Effect.IS_LATE, suffix=_UNTIL),
+    Kind.DEFER:     Traits("late reminders", CALL, Effect.IS_LATE, suffix=_UNTIL),
+    Kind.CLOG:      Traits("a late request to another system", _AWAIT, Effect.IS_LATE),
+    Kind.MUTE:      Traits("a late reply from another system", _AWAIT, Effect.IS_LATE),
+    Kind.CANCEL:    Traits("a caller that gives up and calls again", _IN_HANDLER, Effect.NO_ERROR,
+                           always_extra=True, harms_one_node=True),
+    Kind.ABANDON:   Traits("a caller that gives up for good", _IN_HANDLER, Effect.NO_ERROR, Check.LONGER_GAPS,
+                           suffix=_PARTNER, always_extra=True, harms_one_node=True),
+    Kind.LEAVE:     Traits("a caller that leaves and never calls again", _IN_HANDLER, Effect.NO_ERROR,
+                           Check.ALL_OR_NOTHING, always_extra=True),
+    Kind.ORPHAN:    Traits("a caller that leaves, and then a crash", _IN_HANDLER, Effect.MOVES_KEYS,
+                           Check.ALL_OR_NOTHING, always_extra=True),
+    Kind.SKEW:      Traits("a wall clock that is a little behind", CLOCK, Effect.NO_ERROR, Check.GREATER_SKEW,
+                           always_extra=True),
+    Kind.OVERLAP:   Traits("an overlap of two calls", f"{CALL}|{TURN}|{_IN_HANDLER}", Effect.NO_ERROR,
+                           Check.SERIAL_ORDERS, suffix=_PARTNER + "(?P<twice> twice)?(?P<slowly> slowly)?",
+                           harms_one_node=True),
+    Kind.RETRY:     Traits("a lost reply and a late retry", REPLY, Effect.NO_ERROR, Check.SERIAL_ORDERS,
+                           suffix=_PARTNER),
 }
 # fmt: on
+assert TRAITS.keys() == set(Kind)
 
 
 def _kinds_with(*effects: Effect) -> tuple[Kind, ...]:
@@ -143,6 +175,8 @@ class PointFault(NamedTuple):
     """For an overlap, whether it lasts until work in the background, such as a poller, has run."""
     as_extra: bool = False
     """Whether its trial is an extra one, whatever its kind and point. Its text then ends with "closely"."""
+    asks_again: bool = False
+    """For an overlap, whether the test also sends the partner in its own place, and gets only that later answer."""
 
     def __str__(self) -> str:
         text = f"{self.kind} {self.point} #{self.number}"
@@ -150,6 +184,8 @@ class PointFault(NamedTuple):
             text += f" until call {self.until}"
         if self.partner:
             text += f" with call {self.partner}"
+        if self.asks_again:
+            text += " twice"
         if self.is_slow:
             text += " slowly"
         if self.as_extra:
@@ -169,7 +205,7 @@ class PointFault(NamedTuple):
     @property
     def words(self) -> str:
         """Its kind, for a reader who does not know the manual."""
-        return _SYNTAX[self.kind].words
+        return self.traits.words
 
     @classmethod
     def read(cls, text: str) -> PointFault:
@@ -178,8 +214,8 @@ class PointFault(NamedTuple):
         Raises:
             ConfigError: the text has another form, or its kind does not fit its point.
         """
-        for kind, syntax in _SYNTAX.items():
-            pattern = f"{kind} ((?:{syntax.points}).+) #({_NUMBER}){syntax.suffix}(?P<closely> closely)?"
+        for kind, traits in TRAITS.items():
+            pattern = f"{kind} ((?:{traits.points}).+) #({_NUMBER}){traits.suffix}(?P<closely> closely)?"
             found = re.fullmatch(pattern, text)
             if found is None:
                 continue
@@ -192,6 +228,7 @@ class PointFault(NamedTuple):
                 partner=int(suffixes.get("partner") or 0),
                 is_slow=bool(suffixes.get("slowly")),
                 as_extra=bool(suffixes["closely"]),
+                asks_again=bool(suffixes.get("twice")),
             )
         raise ConfigError("--swimring-fault", text, "a fault from a report, such as 'crash at order+3 #1'")
 
@@ -204,47 +241,9 @@ def is_extra(faults: Faults) -> bool:
     """Return whether the trial of ``faults`` is an extra one. Otherwise it is ordinary. Nothing else decides that.
 
     Before a commit and at the opening of a stream, every kind is extra. `PointFault.as_extra` is set for the second
-    look at an undecided trial, and for an overlap whose steps are to meet on one node.
+    look at an undecided trial, for an overlap whose steps are to meet on one node, and for a retry that a call of
+    another handler overtakes.
     """
     return any(
         fault.traits.always_extra or fault.point.startswith((SAVE, OPENING)) or fault.as_extra for fault in faults
     )
-
-
-class _Syntax(NamedTuple):
-    words: str
-    points: str
-    """A pattern for the beginning of the points at which the fault can begin."""
-    suffix: str = ""
-    """A pattern for what may follow the number."""
-
-
-_NUMBER: Final = "[1-9][0-9]{0,8}"
-_AWAIT: Final = "at (?!the )"
-"""Matches "at pay+3". All other points that begin with "at" go on with "the", as "at the call of" does."""
-_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPENING}|{CLOCK}|{TURN})(?:at|after|before) "
-"""Matches the points at which a whole process can be hit: a line of the user, a commit, or the end of a handler."""
-_UNTIL: Final = f"(?: until call (?P<until>{_NUMBER}))?"
-_PARTNER: Final = f" with call (?P<partner>{_NUMBER})"
-_SLOWLY: Final = "(?P<slowly> slowly)?"
-_SYNTAX: Final = {
-    **{kind: _Syntax(f"a {kind}", _OF_HOST) for kind in HOST_FAULTS},
-    Kind.CRASH: _Syntax("a crash", _OF_HOST, _UNTIL),
-    Kind.STALL: _Syntax("a long pause of the process", _OF_HOST, _UNTIL),
-    Kind.DRAIN: _Syntax("an orderly restart of the process", _OF_HOST),
-    Kind.ROLL: _Syntax("a rolling restart of all nodes", REPLY),
-    Kind.BLACKOUT: _Syntax("a crash of all nodes", REPLY),
-    Kind.REFUSE: _Syntax("Unreachable", f"{CALL}|{OPENING}"),
-    Kind.OUTAGE: _Syntax("Unreachable for every attempt", CALL, _UNTIL),
-    Kind.LOSE: _Syntax("a lost connection", f"{CALL}|{REPLY}"),
-    Kind.BREAK: _Syntax("StreamLost after the first item", STREAM),
-    Kind.DELAY: _Syntax("a delay", f"{CALL}|{OPENING}|{REPLY}|{_AWAIT}", _UNTIL),
-    Kind.DEFER: _Syntax("late reminders", CALL, _UNTIL),
-    Kind.CLOG: _Syntax("a late request to another system", _AWAIT),
-    Kind.MUTE: _Syntax("a late reply from another system", _AWAIT),
-    Kind.CANCEL: _Syntax("a caller that gives up and calls again", f"{REPLY}|{_AWAIT}"),
-    Kind.ABANDON: _Syntax("a caller that gives up for good", f"{REPLY}|{_AWAIT}", _PARTNER),
-    Kind.SKEW: _Syntax("a wall clock that is a little behind", CLOCK),
-    Kind.OVERLAP: _Syntax("an overlap of two calls", f"{CALL}|{REPLY}|{TURN}|{_AWAIT}", _PARTNER + _SLOWLY),
-}
-assert _SYNTAX.keys() == set(Kind)

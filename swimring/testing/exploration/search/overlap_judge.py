@@ -16,6 +16,7 @@ from swimring._internal.error_codes import is_deadlock
 from swimring.testing.clusters.load import is_mistake_of_handler
 
 from .background_work import OrdersOfWork, rivals_at
+from .reports import fails_alike
 from .runs import COPY, Serial
 from .serial_orders import SerialOrders, outcome_of
 from .symptoms import is_undeclared
@@ -86,6 +87,10 @@ class OverlapJudge:
         # test the answers that it expects.
         prompted = self._run_trial(overlap.prompted(self._script))
         outcome = outcome_of(prompted)
+        steps = self._steps_of(overlap)
+        if steps.is_retried:  # case: late retry
+            # The first step has run twice. So the answers can be those of one order, and the state that of the other.
+            outcome = {step_id: answer for step_id, answer in outcome.items() if step_id not in steps.ids.values()}
         if self._is_race_of_work(overlap):
             # An answer from before the end of the hold shows the work half done, as no serial order does.
             for step in prompted.record.steps.values():
@@ -95,6 +100,8 @@ class OverlapJudge:
             by_order = self._compare_with_orders(run, prompted, outcome)
             if by_order is not None:
                 return judge_run(run, by_order)
+            if steps.is_retried and self._fails_in_reverse(run):  # a setter may count or log its changes
+                return judge_run(run, Evidence.SAME_AS_SERIAL)
             unexplained.append(outcome)
         return judge_run(run, Evidence.UNLIKE_ANY_SERIAL)
 
@@ -163,6 +170,11 @@ class OverlapJudge:
         """Return whether the partner hangs when it comes first, as one does that waits for the effect of the other."""
         reverse = self._steps_of(overlap)._replace(order=("partner", "first"))
         return bool(self._run_trial(overlap.in_order(reverse).prompted(self._script)).hang)
+
+    def _fails_in_reverse(self, run: Run) -> bool:
+        """Return whether the test fails just as in ``run`` if the partner comes first."""
+        reverse = self._steps_of(run.trial)._replace(order=("partner", "first"))
+        return fails_alike(self._run_trial(run.trial.in_order(reverse)), run)
 
     def _steps_of(self, overlap: Trial) -> Serial:
         return Serial.of(overlap.faults[0], self._script)

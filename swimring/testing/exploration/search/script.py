@@ -16,6 +16,7 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from .answers import COMMON_VALUES, CallResult, leaves
@@ -65,6 +66,8 @@ class Action(StrEnum):
     """It sends the request for a stream."""
     STREAM = "stream"
     """It reads the items of that stream."""
+    OPEN_STREAM = "open stream"
+    """It holds a stream open, while the test is about to make a call."""
     CLOCK = "clock"
     """The user's code reads the wall clock shortly after another read, so that the two times could be reversed."""
     STAMP = "stamp"
@@ -173,6 +176,8 @@ class Site:
     """Whether it is the call with which the user's code begins to take a lock of `Locks`."""
     is_sent: bool = False
     """Whether swimring makes the call for an ``own.send``."""
+    retried_key: Hashable = field(default=None, compare=False)
+    """The key of a call with ``idempotent=True``, whose handler swimring runs again if the reply is lost."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -193,6 +198,8 @@ class Passage:
     test_waits: Waiting
     at: float = 0.0
     """The virtual time."""
+    host: str | None = None
+    """The machine whose task passes the point; None for a task of the test."""
     limit: float = math.inf
     """The seconds that a time limit of the service leaves."""
     is_in_background: bool = False
@@ -290,6 +297,10 @@ class Script:
     def slow_hold(self, overlap: PointFault) -> float:
         """Return how long a race holds its step for work in the background: as long as the rest of the test took."""
         return min(self.ended - self.passage_of(overlap).at, _SLOWEST_OVERLAP)
+
+    def up_to(self, passage: Passage) -> list[Passage]:
+        """Return the passages before ``passage``, the latest first."""
+        return [*takewhile(lambda earlier: earlier is not passage, self.passages.values())][::-1]
 
     def following(self, step: Step) -> list[Step]:
         """Return the next three calls of the test's main task; none if another task makes ``step``."""

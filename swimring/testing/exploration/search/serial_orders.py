@@ -150,6 +150,8 @@ class SerialOrders:
         is torn, or belongs to the other call. So is a negative number, which is rather an overdraft than a refusal.
         """
         is_held = own == self._ids["first"]
+        if self._pair.asks_again and not is_held:  # that answer comes after the overlap
+            return False
         step = self._pair.first if is_held else self._pair.partner
         other = self._ids["partner" if is_held else "first"]
         outcomes = [self._outcome(order) for order in self._orders]

@@ -1,13 +1,6 @@
 """One class for each kind of fault: what it does, where it is tried, what follows it, and how a report explains it.
 
-A new kind needs four things. Without one of the first three, the import fails:
-
-1. in `faults`, a member of `Kind`, and its row in `TRAITS`;
-2. its row in `faults._SYNTAX`;
-3. a class that is listed here, with the `Family` in which its trials wait;
-4. a branch in the `Injector` of the parent package, which carries the fault out.
-
-A new `Check` also needs a branch in `Judge.judge`, and a row in `verdicts.RULES` for each `Evidence` that it finds.
+The opening of `swimring.testing` has the steps by which a kind is added.
 """
 
 from __future__ import annotations
@@ -17,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 from swimring.testing.exploration.search.agenda import Agenda
 from swimring.testing.exploration.search.faults import Kind
 
-from .calls import Abandon, Break, Cancel, Clog, Defer, Delay, Lose, Mute, Outage, Refuse
+from .calls import Abandon, Break, Cancel, Clog, Defer, Delay, Leave, Lose, Mute, Orphan, Outage, Refuse
 from .clocks import Skew
 from .hosts import Blackout, Crash, Drain, Freeze, Partition, Pause, Roll, Stall
-from .overlaps import Overlap
+from .overlaps import Overlap, Retry
 from .passages import ranked_passages
 
 if TYPE_CHECKING:
@@ -35,7 +28,8 @@ __all__ = ["KINDS", "agenda_for", "candidates_of"]
 
 _IN_ORDER: Final[tuple[TrialKind, ...]] = (
     *(Crash(), Partition(), Pause(), Freeze(), Drain(), Stall(), Blackout(), Roll()),
-    *(Delay(), Defer(), Refuse(), Outage(), Lose(), Break(), Mute(), Clog(), Cancel(), Abandon(), Skew(), Overlap()),
+    *(Delay(), Defer(), Refuse(), Outage(), Lose(), Break(), Mute(), Clog()),
+    *(Cancel(), Abandon(), Leave(), Orphan(), Skew(), Overlap(), Retry()),
 )
 """Of two trials in one queue that are equally likely and begin at one point, the earlier kind goes first."""
 KINDS: Final = {trial_kind.kind: trial_kind for trial_kind in _IN_ORDER}

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from swimring.testing.exploration.search.agenda import Agenda
-    from swimring.testing.exploration.search.script import Passage, Script
+    from swimring.testing.exploration.search.script import Passage, Script, Step
     from swimring.testing.exploration.search.verdicts import Judgement
 
 _ACTIONS_OF_HOST_FAULTS: Final = AWAITS | {Action.EXIT, Action.COMMIT, Action.ANSWER}
@@ -86,6 +86,9 @@ class Crash(_HostFault):
             agenda.add_next(Family.DRAINS, run.fault._replace(kind=Kind.DRAIN))
             agenda.halve_share(Family.CRASHES)
         super().follow_up(judgement, script, agenda)
+
+    def describe_until(self, overtaker: Step) -> str:
+        return f"the retry of the work there is held back, and {overtaker.label} overtakes it"
 
 
 class Freeze(_HostFault):

@@ -1,6 +1,6 @@
 """The races between two steps. `overlap_judge` checks them."""
 
-# ruff: noqa: D102 - `TrialKind` has the docstrings
+# ruff: noqa: ARG002, D102 - `TrialKind` has the signatures, and their docstrings
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.background_work import rivals_at
 from swimring.testing.exploration.search.faults import Kind, PointFault
 from swimring.testing.exploration.search.script import Action, Caller, Waiting
+from swimring.testing.exploration.search.verdicts import Verdict
 from swimring.testing.world.runtime.fault_points import describe_lines
 
 from .passages import MOST_PASSAGES, read_only_steps
@@ -20,8 +21,10 @@ from .trial_kind import TrialKind
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from swimring.testing.exploration.search.agenda import Agenda
     from swimring.testing.exploration.search.runs import Run
     from swimring.testing.exploration.search.script import Passage, Script, Step
+    from swimring.testing.exploration.search.verdicts import Judgement
 
 _CAN_BE_HELD: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.TURN, Action.CALL, Action.REPLY})
 _MOST_PAGES: Final = 4
@@ -54,7 +57,26 @@ class Overlap(TrialKind):
             if script.has_several_nodes and script.step(overlap.partner).call.key is None:
                 yield Candidate(Family.OVERLAPS_ON_ONE_NODE, tier, (overlap._replace(as_extra=True),))
 
+    def follow_up(self, judgement: Judgement, script: Script, agenda: Agenda) -> None:
+        """Ask again if an idempotent partner has got an old answer. That was right then, but a cache may keep it."""
+        run = judgement.run
+        pair = run.trial.pair
+        if pair is None or pair.asks_again or run.trial.postponed or judgement.verdict is not Verdict.SURVIVED:
+            return
+        partner = pair.partner
+        is_later_read = partner.is_question and partner.number > pair.first.number and not partner.may_follow
+        has_old_answer = str(run.answers.get(partner.id, partner.answer)) != str(partner.answer)
+        if is_later_read and has_old_answer and partner.handler != pair.first.handler:
+            agenda.add_next(self.family, run.fault._replace(asks_again=True))  # case: stale cache
+
     def describe(self, failed: Run, script: Script) -> Iterator[str]:
+        yield from self._describe_race(failed, script)
+        if failed.fault.asks_again:
+            later = script.step(failed.fault.partner)
+            answer = f", and gets {failed.answers[later.id]!s:.80}" if later.id in failed.answers else ""
+            yield f"after both have ended, the test sends {later.label} again{answer}"
+
+    def _describe_race(self, failed: Run, script: Script) -> Iterator[str]:
         held = failed.passage.step
         if held is None:
             return
@@ -75,12 +97,62 @@ class Overlap(TrialKind):
             yield "the first call waits on until the work in the background has run"
 
 
+class Retry(TrialKind):
+    """The reply to an idempotent write is lost. The *partner*, the next write of that key, comes before the retry.
+
+    That shows a handler which recognises only a repetition of its last call. A plain setter passes, since the result is
+    that of the two steps in the other order.
+    """
+
+    kind = Kind.RETRY
+    family = Family.LATE_RETRIES
+
+    def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
+        step = passage.step
+        if step is None or passage.held_step is not step or not _is_reply_to_idempotent_write(passage, script):
+            return
+        handler, service = passage.site.called
+        for later in script.following(step):
+            writes = [
+                other.site.called[0]
+                for other in script.passages.values()
+                if other.step is later
+                and other.site.retried_key == passage.site.retried_key
+                and other.site.called[1] == service
+                and _is_reply_to_idempotent_write(other, script)
+            ]
+            is_write_of_test = later.target == (service, passage.site.retried_key) and later.has_effect
+            if (writes or is_write_of_test) and not later.needs_answer_of(step):
+                # A call of another handler, such as a checkout, may be one that no client sends before this reply.
+                is_alike = handler in writes
+                fault = PointFault(
+                    self.kind, passage.point, passage.number, partner=later.number, as_extra=not is_alike
+                )
+                yield Candidate(self.family if is_alike else Family.OVERTAKEN_RETRIES, Tier.LIKELY, (fault,))
+                return
+
+    def describe(self, failed: Run, script: Script) -> Iterator[str]:
+        partner = script.step(failed.fault.partner).label
+        yield f"the handler has run, another caller sends {partner}, and then swimring repeats the idempotent call"
+
+
+def _is_reply_to_idempotent_write(passage: Passage, script: Script) -> bool:
+    site = passage.site
+    if passage.action is not Action.REPLY or site.retried_key is None or passage.test_waits is not Waiting.FOR_STEP:
+        return False
+    if site.caller is Caller.TEST:
+        return passage.step is not None and passage.step.has_effect
+    during_call = takewhile(lambda earlier: earlier.site is not site, script.up_to(passage))
+    commits = {earlier.site.called for earlier in during_call if earlier.action is Action.COMMIT}
+    return site.caller is Caller.SERVICE and site.called[1:] in commits
+
+
 def _name_last_workflow(run: Run) -> Iterator[str]:
     """Yield the last line that has asked for a call. swimring makes that of a workflow in a task of its own."""
-    earlier = takewhile(lambda passage: passage is not run.passage, run.record.passages.values())
+    earlier = run.record.up_to(run.passage)
     if calls := [passage.site.lines for passage in earlier if passage.action is Action.AWAITED_CALL]:
-        function, _ = calls[-1][0]
-        yield f"the last call was awaited in {function.co_name}, at {describe_lines(calls[-1])}"
+        function, _ = calls[0][0]
+        yield f"the last call was awaited in {function.co_name}, at {describe_lines(calls[0])}"
 
 
 def _races(script: Script) -> Iterator[tuple[Tier, PointFault]]:

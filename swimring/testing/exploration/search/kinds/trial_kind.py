@@ -1,4 +1,4 @@
-"""The three questions that the search asks about a kind of fault."""
+"""The questions that the search asks about a kind of fault."""
 
 # ruff: noqa: ARG002 - the defaults need none of their arguments
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from swimring.testing.exploration.search.agenda import Agenda, Family, Tier
     from swimring.testing.exploration.search.faults import Kind
     from swimring.testing.exploration.search.runs import Run
-    from swimring.testing.exploration.search.script import Passage, Script
+    from swimring.testing.exploration.search.script import Passage, Script, Step
     from swimring.testing.exploration.search.verdicts import Judgement
 
 
@@ -39,6 +39,10 @@ class TrialKind:
     def describe(self, failed: Run, script: Script) -> Iterable[str]:
         """Return the lines of a report that say what the fault has done, if its name does not."""
         return ()
+
+    def describe_until(self, overtaker: Step) -> str:
+        """Return the line of a report in place of those of `describe`, if the fault lasts until a later step."""
+        return f"the work there is held back, and {overtaker.label} overtakes it"
 
     def _trial(self, passage: Passage, tier: Tier, *, until: int = 0, family: Family | None = None) -> Candidate:
         fault = PointFault(self.kind, passage.point, passage.number, until=until)
