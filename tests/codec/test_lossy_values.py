@@ -86,8 +86,13 @@ FACTORIES = {
 }
 
 
-@pytest.mark.parametrize(("kind", "factory", "is_refused"), FACTORIES.values(), ids=FACTORIES)
-def test_a_defaultdict_is_not_stored_if_it_would_come_back_with_another_default(kind, factory, is_refused):
+@pytest.mark.parametrize("is_production", [False, True])
+@pytest.mark.parametrize("case", FACTORIES)
+def test_a_defaultdict_is_not_stored_if_it_would_come_back_with_another_default(monkeypatch, case, is_production):
+    kind, factory, is_refused = FACTORIES[case]
+    monkeypatch.setattr(trial_runs, "_are_allowed", not is_production)
+    if is_production and case == "a class, where the constructor sets another":  # it is that of the annotation
+        is_refused = False
     value = kind(defaultdict())
     value.lowest = defaultdict(factory)
     state = StateForm(kind, setting="tenders")

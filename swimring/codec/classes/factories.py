@@ -6,6 +6,7 @@ A factory is not stored. The reader takes one from the annotation, the default o
     state.lowest = defaultdict(lambda: inf)       after a load the factory is `float`, and each lowest offer is 0
 
 Only a real load shows the factory. So when a place has a factory for the first time, the whole value is loaded once.
+A constructor may draw ids, so production skips that load if the annotation or the default gives the same factory.
 Factories are compared by what they make. One that may have an effect is not called, and passes.
 """
 
@@ -24,6 +25,7 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType, NoneType
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring._internal.trial_runs import are_trial_runs_allowed
 from swimring.codec.values.containers import with_new_containers
 from swimring.codec.values.drafts import with_checks_in_place, without_read_backs
 from swimring.codec.values.validator import ShapeError, differs
@@ -32,7 +34,7 @@ from .struct_types import DataclassType
 from .structs import loose_struct_type
 
 if TYPE_CHECKING:
-    from swimring.codec.values.validator import Validator
+    from swimring.codec.values.validator import Convert, Validator
 
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes, Decimal, timedelta)
 _CLASSES: Final = (*_SCALARS, list, tuple, set, frozenset, dict, deque, defaultdict, Counter, OrderedDict)
@@ -53,6 +55,11 @@ class _Place:
         self.passed: set[object] = set()
         """The marks of the factories that have come back alike."""
 
+    def note(self, mark: object) -> None:
+        if len(self.passed) >= _MOST_PASSED:
+            self.passed.clear()
+        self.passed.add(mark)
+
 
 _met: Final[ContextVar[dict[_Place, dict[object, Any]] | None]] = ContextVar("met_factories", default=None)
 """While a value is compared: the factories of each place, by their marks."""
@@ -66,8 +73,8 @@ class FactoryCheck:
         self._has_places = False
         self._has_met_new = False
 
-    def watching(self, part: Validator, where: str) -> Validator:
-        """Return the validator of a place."""
+    def watching(self, part: Validator, where: str, load: Convert | None = None) -> Validator:
+        """Return the validator of a place. ``load`` reads its maps, if ``part`` alone does not."""
         self._has_places = True
         place = _Place(where)
         passed = place.passed
@@ -78,8 +85,14 @@ class FactoryCheck:
                 if (met := _met.get()) is not None:
                     met.setdefault(place, {})[mark] = value.default_factory
                 elif mark not in passed:
-                    self._has_met_new = True
+                    meet(mark, value.default_factory)
             return write(value)
+
+        def meet(mark: object, factory: object) -> None:
+            if are_trial_runs_allowed() or not _gives(load or part.load, factory):
+                self._has_met_new = True
+            else:
+                place.note(mark)
 
         return replace(part, dump=dump)
 
@@ -116,9 +129,14 @@ def _compare(whole: Validator, value: object) -> None:
                 allowed = "the one that a reader finds: give it in the default of the field, as by "
                 allowed += "field(default_factory=lambda: defaultdict(...)), or in an `initial` without parameters"
                 raise ShapeError(found, allowed)
-            if len(place.passed) >= _MOST_PASSED:
-                place.passed.clear()
-            place.passed.add(mark)
+            place.note(mark)
+
+
+def _gives(load: Convert, factory: object) -> bool:
+    """Return whether ``load`` makes a defaultdict whose factory is as good as ``factory``."""
+    with suppress(ShapeError):
+        return isinstance(empty := load({}), defaultdict) and not _make_other_values(factory, empty.default_factory)
+    return False
 
 
 def _mark_of(factory: Any) -> object:
