@@ -284,8 +284,9 @@ app = Service("notes")
 notes = app.own_keys(list[str], replicas=0)
 
 @app.on("scribble", shared=True)
-async def scribble(request: Request) -> None:
+async def scribble(request: Request) -> list[str]:
     notes.of(request).state.append("lost")
+    return notes.of(request).state
 """
 GRID = """
 from swimring import Request, Service

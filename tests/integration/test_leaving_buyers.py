@@ -32,10 +32,12 @@ async def test_each_charge_has_its_order(postgres, rolls):
     storage, rng, numbers = postgres.url(postgres.new_database()), random.Random(0), itertools.count()
     nodes, charges, closed, cut_off = [], Counter(), set(), set()
     keys = [f"buyer{number}" for number in range(BUYERS)]
+    until_charged = {key: trio.CancelScope() for key in keys}
 
     async def charge(stream):
         key = (await stream.receive_some()).decode()
         charges[key] += 1
+        until_charged[key].cancel()
         await trio.sleep(0.5)
         if key in closed:
             cut_off.add(key)
@@ -58,6 +60,9 @@ async def test_each_charge_has_its_order(postgres, rolls):
         with suppress(OSError, trio.BrokenResourceError):  # its node is stopping
             async with await trio.open_tcp_stream("127.0.0.1", rng.choice(nodes)[1]) as stream:
                 await stream.send_all(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+                if rng.random() < 0.8:  # or on a slow machine all would leave before their handlers begin
+                    with until_charged[key]:
+                        await stream.receive_some()  # a refusal, by a node that stops
                 await trio.sleep(rng.uniform(0, 0.7))
         closed.add(key)
 

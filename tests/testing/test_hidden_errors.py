@@ -196,8 +196,9 @@ async def room(request: Request):
     await trio.sleep(60)
 
 @app.on("peek", shared=True)
-async def peek(request: Request) -> None:
+async def peek(request: Request) -> int:
     carts.of(request).state.append(1)
+    return 1
 
 @app.on("check")
 async def check(request: Request, number: int) -> None:

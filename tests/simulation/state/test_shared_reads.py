@@ -189,7 +189,8 @@ def test_a_shared_handler_cannot_write(seed: int) -> None:
             node = nodes[0].node
             await say(node, "hello")
             views.clear()
-            await node.call(scribble, "k", "")
+            with pytest.raises(CallError, match="which is a copy"):
+                await node.call(scribble, "k", "")
             for how in ("assign", "checkpoint", "delete", "forget_reminder", "turn"):
                 with pytest.raises(CallError, match="shared=True cannot write"):
                     await node.call(scribble, "k", how)
@@ -219,8 +220,7 @@ def test_a_handler_with_once_cannot_be_shared() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
-@pytest.mark.loses_data_on_purpose
-async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, durable):
+async def test_a_shared_handler_without_an_answer_fails_if_it_changes_its_copy(cluster, durable):
     class Cart(pydantic.BaseModel):
         items: set[str] = {"tea", "milk"}
 
@@ -231,16 +231,10 @@ async def test_a_change_in_a_shared_handler_is_logged_once(cluster, caplog, dura
     async def add(request: Request, item: str) -> None:
         carts.of(request).state.items.add(item)
 
-    def logged():
-        return [one.getMessage() for one in caplog.records if getattr(one, "event", "") == "shared.changed"]
-
     (one,) = await cluster.start(1, shop)
-    await one.node.call(add, "ada", "tea")
-    assert not logged()
-    for item in ("bread", "jam"):
-        await one.node.call(add, "ada", item)
-    (line,) = logged()
-    assert line.startswith("own.state of key 'ada' was changed while shop:add ran")
+    await one.node.call(add, "ada", "tea")  # changes nothing
+    with pytest.raises(CallError, match="shop:add has shared=True, and has changed"):
+        await one.node.call(add, "ada", "bread")
 
 
 def open_rooms(**options):
