@@ -7,13 +7,18 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service
+from swimring.recipes import KeyValue
 
 
 def handler(body):
     app = Service("shop")
     keys = app.own_keys(int, durable=True)
     names = {"Request": Request, "trio": trio, "keys": keys, "notes": keys.records("notes", str)}
-    names |= {"module": SimpleNamespace(keys=keys), "other": SimpleNamespace(of=None)}
+    names |= {
+        "module": SimpleNamespace(keys=keys),
+        "other": SimpleNamespace(of=None),
+        "store": KeyValue("kv", int, replicas=1),
+    }
     exec(f"async def buy(request: Request, x: int) -> None:\n{textwrap.indent(body, '    ')}", names)
     return app, names["buy"]
 
@@ -24,6 +29,7 @@ OWN = [
     "await keys.of(request).remind('a', after=x)",
     "await module.keys.of(request).delete()",
     "await notes.of(request).get(x)",
+    "entry = store.of(request)\nawait entry.put(x)",
     "own = find(request)\nawait own.delete()",
     "cart = keys.of(request)\nawait cart.send(f, 'k', 1 if x else 2)",
     "await request.own.send(f if x else g, x or 'k', [y for y in x if y], {**x})",
