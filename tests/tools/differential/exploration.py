@@ -1,7 +1,6 @@
 """The search of an exploration: which runs it makes in which order, how each ends, and its summary.
 
-The seed chooses a program and the options. No program reads a clock, takes locks, polls or leaves work half done, since
-release 0.9 has no trials for these.
+The seed chooses a program and the options.
 """
 
 from __future__ import annotations
@@ -12,16 +11,14 @@ import trio
 
 from swimring import Request, Service
 from swimring.testing import run_simulation
-
-try:
-    from swimring.testing.exploration.explored_test import ExploredTest as Search
-except ImportError:  # release 0.9
-    from swimring.testing.exploration.search import Search
+from swimring.testing.exploration.explored_test import ExploredTest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 BUGS = "none", "lost update", "double charge", "leaked permit"
+NEW_KINDS = "leave", "orphan", "retry"
+"""Those that the previous release lacks."""
 
 
 def program_with(bug: str):
@@ -81,12 +78,9 @@ def outcomes(seed: int) -> Iterator[str]:
         return errors
 
     is_strict = seed >= len(BUGS)
-    search = Search(run_test, most_trials=6, is_strict=is_strict)
+    search = ExploredTest(run_test, most_trials=6, is_strict=is_strict)
     if search.prepare():
-        if hasattr(search, "search"):  # release 0.9 abandons no calls
-            search.search._agenda.drop(lambda fault: fault.kind == "abandon")
-            if is_strict:  # and its strict search does not end with a run that checks the globals
-                search.search._check_globals = lambda: None
+        search.search._agenda.drop(lambda fault: fault.kind in NEW_KINDS)
         search.run()
     yield from lines
     yield from search.summary()
