@@ -104,6 +104,7 @@ async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed):
     async with cluster.load(append_or_delete, rate=1.5):
         await cluster.random_faults(30, kinds=FAULTS)
     judge.is_calm = True
+    await trio.sleep(4)  # the last `Later` is over, whose consumer would count as paused
     await cluster.settled(consumers=True, sent_calls=True)
 
     node = cluster.awake[0].node
