@@ -32,6 +32,7 @@ async def begin_all_work(post, node, *, durable):
     return expected
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("durable", [True, False])
 async def test_no_report_lacks_a_finding_through_a_move_a_drain_a_crash_and_a_restart_of_all(cluster, durable):
     post, ports = Post(durable=durable), Ports()
