@@ -43,7 +43,7 @@ def running(*command, **variables):
     quiet = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     with subprocess.Popen(command, env=environment() | variables, cwd=ROOT, process_group=0, **quiet) as process:
         try:
-            yield process.pid
+            yield
         finally:
             os.killpg(process.pid, signal.SIGKILL)
 

@@ -9,16 +9,18 @@ three processes, and that of PostgreSQL, for one event. ``webhooks.backlogs`` me
 import argparse
 import asyncio
 import itertools
+import os
+import subprocess
 import sys
+import tempfile
 from collections import defaultdict
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from statistics import median
 
 import httpx
 
 from benchmarks.chaos.fleet import free_addresses
-from benchmarks.durable.__main__ import once_it_answers, running
 from benchmarks.keyed_calls.rounds import processor_seconds
 from examples.webhooks.receiver import SECRET
 from tests.support.databases.postgres_server import run_postgres
@@ -42,6 +44,29 @@ class Receiver:
                 await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
                 self.arrived.release()
+
+
+@contextmanager
+def running(module, variables):
+    """Run a module, and print its output if it ends by itself."""
+    with tempfile.TemporaryFile("w+") as log:
+        process = subprocess.Popen([sys.executable, "-m", *module], env=os.environ | variables, stdout=log, stderr=log)
+        try:
+            yield process
+        finally:
+            if process.poll() is not None:
+                log.seek(0)
+                print(log.read())  # noqa: T201
+            process.kill()
+            process.wait()
+
+
+async def wait_serving(client, process):
+    while process.poll() is None:
+        with suppress(httpx.TransportError):
+            return await client.get("/")
+        await asyncio.sleep(1)
+    raise SystemExit("a server has ended")
 
 
 async def ask(client, method, path, tenant, body):
@@ -80,24 +105,24 @@ async def measure(postgres, stack, options):
         node += ["--cluster", "webhooks", "--http", ours, "--listen", listen, "--join", gossip[0], "--admin", "off"]
         peer = ["uvicorn", "benchmarks.webhooks.peer:web", "--port", theirs.rpartition(":")[2], "--no-access-log"]
         for side, command in ("swimring", [*node, "--storage", urls["swimring"]]), ("peer", peer):
-            processes[side].append(stack.enter_context(running(sys.executable, "-m", *command, **variables)))
+            processes[side].append(stack.enter_context(running(command, variables)))
     connect = partial(httpx.AsyncClient, trust_env=False, timeout=None, verify=False)
     clients = {side: [connect(base_url=f"http://{ports[side][n % 3]}") for n in range(CLIENTS)] for side in ports}
-    for client in *clients["swimring"][:3], *clients["peer"][:3]:
-        await once_it_answers(partial(client.get, "/"))
+    for side in ports:
+        await asyncio.gather(*map(wait_serving, clients[side], processes[side]))
     await asyncio.sleep(15)  # the nodes take their keys in steps
     for tenant, name in itertools.product(TENANTS, ENDPOINTS):
         await ask(clients["swimring"][0], "PUT", f"/v1/endpoints/{name}", tenant, {"url": target, "secret": SECRET})
 
     async def milliseconds(side, count, pause):
-        groups = processes[side], postgres.processes_of(databases[side])
+        groups = [process.pid for process in processes[side]], postgres.processes_of(databases[side])
         before = [sum(map(processor_seconds, group)) for group in groups]
         await post_events(clients[side], receiver, count, pause=pause)
         after = [sum(map(processor_seconds, group)) for group in groups]
         return [(end - begin) / count * 1000 for begin, end in zip(before, after, strict=True)]
 
     for side in ports:
-        await post_events(clients[side], receiver, 200, pause=0)
+        await post_events(clients[side], receiver, 100, pause=0)
     print("| ms for an event | swimring | its PostgreSQL | peer | its PostgreSQL | ratio | with PostgreSQL |")  # noqa: T201
     for load, count, pause in ("saturated", options.events, 0), ("ten a second", 100, 0.1):
         rounds = [

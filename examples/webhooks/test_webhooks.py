@@ -64,7 +64,7 @@ async def test_events_arrive_in_order_through_crashes(
         cluster.owner_of(key, service=service).crash()
         await cluster.settled()
     await publish(api, 10)
-    await trio.sleep(60)
+    await cluster.settled(sent_calls=True, consumers=True)
     for name in "crm", "mail":
         assert [*receiver.events[name].values()] == [*range(1, 31)]
         assert await outcomes(api, name) == ["204"] * 30
