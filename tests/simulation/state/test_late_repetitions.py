@@ -346,7 +346,8 @@ async def test_a_builtin_storage_that_cannot_get_its_table_stops_the_start(clust
             raise errors.pop()
 
     storage.prepare_records = prepare_records
-    with pytest.raises(ConfigError, match="CREATE TABLE") if is_refused else nullcontext():
+    refusal = pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match="CREATE TABLE"), flatten_subgroups=True)
+    with refusal if is_refused else nullcontext():
         await cluster.start(1, shop.wallets, storage=storage)
     assert events(caplog, "once.no_receipts") == []
 
