@@ -273,11 +273,16 @@ def test_each_spelling_behaves_as_the_plain_one(tmp_path, monkeypatch, use, kind
     monkeypatch.syspath_prepend(tmp_path)
     found = outcomes_by_spelling(tmp_path, use, kind, place)
     plain = found["plain"]
-    if use in ("route", "contract"):
+    if (use, kind) == ("contract", "masked"):  # a contract has no copy of a serializer
+        assert plain == REFUSED
+    elif use in ("route", "contract"):
         (status, answer, _got), (refusal, *_) = plain
         assert (status, refusal) == (200, 422)
         assert SECRET not in repr(answer)
     else:
         assert plain[0] == "whole"
+    if kind == "constraint" and use in ("result", "declared error"):  # only pydantic checks these, in its own parts
+        found = {spelling: outcome if outcome == REFUSED else outcome[0] for spelling, outcome in found.items()}
+        plain = found["plain"]
     others = {spelling: outcome for spelling, outcome in found.items() if outcome != plain}
     assert others == {spelling: REFUSED for spelling in others if may_be_refused(use, kind, place, spelling)}
