@@ -45,7 +45,7 @@ class Operation:
         Raises:
             ConfigError: it is malformed, or the method or the status does not suit ``handler``.
         """
-        if not isinstance(text, str) or (found := _FORM.fullmatch(text)) is None:
+        if (found := _FORM.fullmatch(str(text))) is None:
             allowed = "GET, POST, PUT, PATCH or DELETE, and a path without a query, such as 'GET /tabs/{key}'"
             raise ConfigError("route", text, allowed)
         operation = cls(method=found[1], path=found[2], status=status, is_chosen=True)
@@ -84,7 +84,7 @@ class Operation:
         if self.method == "GET" and not (handler.idempotent or handler.shared):
             allowed = "browsers and proxies repeat a GET. Use POST, or add idempotent=True if the handler only reads"
             raise ConfigError(str(self), str(handler), allowed)
-        if not (isinstance(self.status, int) and 200 <= self.status < 300):
+        if self.status not in range(200, 300):
             raise ConfigError("status", self.status, "from 200 to 299")
         if self.status in EMPTY_STATUSES and handler.signature.result not in (None, type(None)):
             raise ConfigError("status", self.status, f"that answer has no body, so {handler} has to declare -> None")
