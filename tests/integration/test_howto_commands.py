@@ -255,7 +255,9 @@ async def test_when_something_is_stuck(machines: list[Machine]) -> None:
         async with machine.go_on("swimring run shop:app") as node:
             await node.wait_said(" in cluster ")
             await machine.type("swimring state import shop.jsonl")
-            *_, listed, revived, dropped = [await machine.type(line) for line in commands_of(page)]
+            of_queues = commands_of(f"{page}#A queue is stuck")  # tests/dashboard/test_failing_work.py types these
+            lines = [line for line in commands_of(page) if line not in of_queues]
+            *_, listed, revived, dropped = [await machine.type(line) for line in lines]
     text = (PAGES / f"{page}.md").read_text()
     assert "after state restart --parked" in listed
     assert f"--parked\n{revived}```" in text
