@@ -188,13 +188,20 @@ OPERATIONS = {
 """The sizes count keys, records, people or lines. An order of 380 lines has 50 kB."""
 
 
+def seconds_of_children(server):
+    """Return the time of each process apart, since the sum would fall when one of them ends."""
+    children = Path(f"/proc/{server}/task/{server}/children").read_text().split()
+    return {child: seconds for child in children if (seconds := processor_seconds(child))}
+
+
 async def seconds_each(operation, length, server, *, repeats):
     """Return the processor time of this process and the database for one operation, as the mean of a round."""
-    server_began, began = processor_seconds(server), time.process_time()
+    before, began = seconds_of_children(server), time.process_time()
     for runs in itertools.count(1):
         assert len(await operation()) == length
         if (own := time.process_time() - began) > ROUND or not repeats:
-            return (own + processor_seconds(server) - server_began) / runs
+            of_server = sum(seconds - before.get(child, 0) for child, seconds in seconds_of_children(server).items())
+            return (own + of_server) / runs
     raise AssertionError
 
 
