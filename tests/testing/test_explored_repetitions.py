@@ -94,7 +94,7 @@ def scores(*, remembers, through_service=False):
     return test
 
 
-@pytest.mark.parametrize("through_service", [False, True])
+@pytest.mark.parametrize("through_service", [False, pytest.param(True, marks=pytest.mark.release)])
 def test_the_next_write_comes_between_an_idempotent_write_and_its_retry(through_service):
     summary = summary_of(scores(remembers=1, through_service=through_service), only="retry")
     assert "fails with a lost reply and a late retry" in summary
@@ -102,6 +102,7 @@ def test_the_next_write_comes_between_an_idempotent_write_and_its_retry(through_
     assert is_quiet(summary_of(scores(remembers=100, through_service=through_service), only="retry"))
 
 
+@pytest.mark.release
 def test_a_setter_that_counts_its_changes_survives_a_late_retry():
     async def test(cluster):
         app = Service("lamps")
@@ -165,12 +166,14 @@ def test_work_that_a_caller_leaves_half_done_is_not_repaired_by_the_trial():
     assert "half done" in summary
 
 
+@pytest.mark.release
 def test_half_done_work_only_warns_if_the_test_counts_on_each_of_its_calls():
     summary = summary_of(trips(counts_on_each_call=True), 2, only="leave", is_strict=True)
     assert "warns with a caller that leaves and never calls again" in summary
     assert "fails with" not in summary
 
 
+@pytest.mark.release
 def test_a_reminder_may_finish_such_work_much_later():
     assert is_quiet(summary_of(trips(repairs_after=600), 2, only="orphan", is_strict=True))
 
