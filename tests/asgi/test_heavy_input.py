@@ -137,7 +137,8 @@ async def test_each_stage_of_a_heavy_body_runs_in_a_thread(weigh, stages):
             stages.clear()
             assert (await web.post("/shop/points", {"value": POINTS})).json == POINTS
             # The route reads and writes, and the node of the handler reads. Those of the result follow.
-            assert [*stages["convert"][:3], *stages["encode"]] == [in_thread] * 4
+            assert stages["convert"][:3] == [in_thread] * 3
+            assert stages["encode"] == ([True] if in_thread else [])  # an ordinary call packs while it converts
 
 
 @pytest.mark.parametrize("seconds", [math.inf, -1], ids=["light", "heavy"])
