@@ -71,6 +71,9 @@ async def consume(_request: Request, batch: DueBatch[bytes]) -> None:
     await backlogs[-1].take(len(batch))
 
 
+SIZES = [(send, 1_000), (send, 1_000), (send, 20_000), (append, 1_000), (append, RECORDS), (append, 100_000)]
+
+
 def report(name, seconds, size, grown=None):
     memory = "" if grown is None else f"{grown / 2**20:.1f}"
     print(f"| {name} | {size:,} | {seconds / size * 1e6:.0f} | {memory} |", flush=True)  # noqa: T201
@@ -78,7 +81,7 @@ def report(name, seconds, size, grown=None):
 
 async def drain_keys(url):
     async with open_node(app, listen="127.0.0.1:0", expect=1, storage=url) as node:
-        for number, (fill, size) in enumerate([(send, 1_000), (send, 1_000), (send, 20_000), (append, RECORDS)]):
+        for number, (fill, size) in enumerate(SIZES):
             backlogs.append(backlog := Backlog(size))
             memory = resident_bytes(os.getpid())
             for _ in range(size // AT_ONCE):
