@@ -15,7 +15,7 @@ import trio
 from swimring import Address
 from swimring.cli.cluster.gossip_ping import _path_mtu
 from swimring.net import SocketNetwork
-from swimring.testing.pytest_plugin.seed_sweep import free_processors
+from swimring.testing.pytest_plugin.pytest_workers import free_processors
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -35,6 +35,12 @@ def hash_seed(*, default: str = "") -> dict[str, str]:
     return {"PYTHONHASHSEED": seed} if seed else {}
 
 
+def free_processors() -> int:
+    """Return the number of processors for each worker of xdist, at least 1; without xdist, all of them."""
+    processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # macOS
+    return max(1, processors // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+
+
 def start_worker(item: pytest.Item, more: Sequence[str], folder: Path) -> subprocess.Popen[str]:
     """Start pytest for ``item`` alone, with the options of this run and ``more``; its files go to a new ``folder``."""
     config = item.config

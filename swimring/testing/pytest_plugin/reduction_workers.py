@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.world.runtime.task_order import Iteration
 
-from .pytest_workers import receive_line, send_line, serve_lines, start_worker
-from .seed_sweep import free_processors
+from .pytest_workers import free_processors, receive_line, send_line, serve_lines, start_worker
 
 if TYPE_CHECKING:
     import subprocess

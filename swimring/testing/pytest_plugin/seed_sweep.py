@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import tempfile
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
@@ -26,7 +25,7 @@ from swimring.testing.world.runtime.sweep_summary import SweepSummary, collected
 
 from .cluster_tests import run_again
 from .gap_summary import GAPS
-from .pytest_workers import read_report, start_worker
+from .pytest_workers import free_processors, read_report, start_worker
 from .run_summary import DATA_WARNINGS, HIDDEN_ERRORS
 
 if TYPE_CHECKING:
@@ -135,12 +134,6 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         findings=chosen["findings"],
         summary=summary,
     )
-
-
-def free_processors() -> int:
-    """Return the number of processors for each worker of xdist, at least 1; without xdist, all of them."""
-    processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # macOS
-    return max(1, processors // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 
 
 def _run_process(item: pytest.Item, share: Share) -> str:
