@@ -622,11 +622,10 @@ async def test_python_callers_share_a_name_and_so_do_the_calls_that_its_handler_
         raise ValueError("after the inner call")
 
     async with nodes_at(network, "ab", shop, relay) as (a, b):
-        assert [await node.repeated_as("n").call(web_shop.add, "k", by) for node, by in ((a, 1), (b, 1), (b, 2))] == [
-            1,
-            1,
-            3,
-        ]
+        assert [await node.repeated_as("n").call(web_shop.add, "k", 1) for node in (a, b)] == [1, 1]
+        with pytest.raises(errors.InvalidRequest, match="with other arguments"):
+            await b.repeated_as("n").call(web_shop.add, "k", 2)
+        assert await b.repeated_as("m").call(web_shop.add, "k", 2) == 3
         for node in (a, b):
             with pytest.raises(ValueError, match="after the inner call"):
                 await node.repeated_as("outer").call(pass_on, "k")

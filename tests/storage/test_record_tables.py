@@ -116,19 +116,29 @@ async def test_a_user_without_rights_gets_the_statements_to_run_and_needs_none_f
         postgres.execute(statement, database=database)
     url, chats = postgres.url(database, f"{database}:{PASSWORD}"), Chats()
 
-    async def refusal():
+    async def refusal(service=chats.service):
         with pytest.raises(ConfigError) as caught:
-            async with open_nodes(1, chats.service, storage=url):
+            async with open_nodes(1, service, storage=url):
                 pass
         return str(caught.value)
 
-    async with open_nodes(1, (plain := Chats(records=False, find_by=())).service, storage=url) as (node,):
-        await node.call(plain.name, "k", "ada")
+    plain = Service("plain")
+    counts = plain.own_keys(int, durable=True)
+
+    @plain.on("count")
+    async def count(request: Request) -> int:
+        counts.of(request).state += 1
+        return counts.of(request).state
+
+    async with open_nodes(1, plain, storage=url) as (node,):
+        assert await node.call(count, "k") == 1
+    assert await refusal(Chats(records=False, find_by=()).service) == await refusal()  # once=True needs receipts
     create, _, grant = (await refusal()).partition("with:\n")[2].rpartition("\n")
     postgres.execute(create, database=database)
     assert grant in await refusal()
     postgres.execute(grant, database=database)
     async with open_nodes(1, chats.service, storage=url) as (node,):
+        await node.call(chats.name, "k", "ada")
         assert await node.call(chats.say, "k", "a") == 1
         assert [*(await node.find(chats.keys, {"user": "ada"})).states] == ["k"]
 
