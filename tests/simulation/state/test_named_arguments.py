@@ -8,7 +8,7 @@ from fastapi import FastAPI
 
 from swimring import InvalidRequest, Request, RetryDiverged, Service, retries_may_differ
 from swimring.asgi.starlette_programs import prepare
-from swimring.recipes import Locks
+from swimring.recipes import Locks, Topics
 from tests.support.web.asgi_program import RunningProgram
 
 pytestmark = pytest.mark.quick
@@ -92,3 +92,17 @@ async def test_a_repeated_request_releases_its_lock(cluster, compare_fields):
         async with locks.hold(machine.node.repeated_as("bill", compare_fields=compare_fields).within(5), "till"):
             pass
         assert await locks.holders(machine.node, "till") == []
+
+
+async def test_topics_that_share_a_key_do_not_share_their_numbers(cluster):
+    news = Topics("news", str, keep=5, levels=1)
+    (machine,) = await cluster.start(1, news)
+    topics = ["users/ada", "users/bob"]
+    for order in topics, reversed(topics):
+        for topic in order:
+            await news.publish(machine.node.repeated_as("bill"), topic, "paid")
+    with pytest.raises(InvalidRequest, match="other arguments"):
+        await news.publish(machine.node.repeated_as("bill"), "users/bob", "refunded")
+    await news.publish(machine.node, "users/eve", "end")
+    async with news.subscribe(machine.node, "users/+", last=5) as messages:
+        assert [(await anext(messages)).topic for _ in range(3)] == [*topics, "users/eve"]
