@@ -1,7 +1,8 @@
 """Remembers the closed durable keys that are due for a reminder without a handler (case *missing handler*).
 
 Their rows have to stay due, so that a node with the handler runs them as soon as it owns them. So each scan of this
-node finds them too, and would open them again.
+node finds them too, and would open them again. The same holds for a key that was closed while it waits for a retry:
+its row stays due so that operators find it.
 
 Invariant: a key is put off only while its row has the fence with which it has closed here. Any later owner changes the
 fence, and may have set other reminders. A key that is forgotten merely opens sooner.
@@ -32,8 +33,8 @@ class PutOff(NamedTuple):
     """A key that need not be opened before the time ``until``."""
 
     fence: Fence
-    first: StoredReminder
-    """Its due reminder, for the warning. It lacks its data, which may be large."""
+    first: StoredReminder | None
+    """Its due reminder without a handler, if it has one, for the warning. It lacks its data, which may be large."""
     missing: tuple[str, ...]
     """The names of the key's reminders that had no handler."""
     until: float
@@ -60,6 +61,15 @@ class UnhandledRows:
         if (needed_at := time_to_open(replace(saved, reminders=others), now=now)) is not None:
             until = min(until, needed_at)
         self._keys[saved.state_key] = PutOff(fence, replace(first, data=b"", notes=b""), missing, until)
+
+    def wait_for_retry(self, saved: StateCopy, fence: Fence, *, now: float) -> None:
+        """Put a key off until its first reminder, if its row is due only because a reminder has failed."""
+        first = next_reminder(saved.reminders)
+        if first is None or first.due <= now or any(reminder.is_parked for reminder in saved.reminders):
+            return
+        self._forget_ended(now)
+        if len(self._keys) < MAX_KEYS and any(reminder.keeps_key_open for reminder in saved.reminders):
+            self._keys[saved.state_key] = PutOff(fence, None, (), min(first.due, now + PUT_OFF_FOR))
 
     def find(self, state_key: StateKey, fence: Fence, handled: Collection[str]) -> PutOff | None:
         """Return the entry of a key whose row has that fence; None if the key is not put off."""

@@ -4,6 +4,8 @@ import pytest
 import trio
 
 from swimring import DueBatch, DueRecord, InvalidRequest, Later, Request, Service
+from swimring.ownership.activation import idle_keys, open_memory
+from swimring.ownership.reminders import due_keys
 from swimring.service import builtin_api
 from tests.support.monitoring.admin_ports import start_ports
 
@@ -13,10 +15,10 @@ pytestmark = pytest.mark.crashes_on_purpose
 class Mail:
     """The consumer fails at the letter "bad", hangs at "hang", and puts "later" off. ``read_as`` is their type."""
 
-    def __init__(self, *, batch=False, read_as=int | str, consumes=True):
+    def __init__(self, *, batch=False, read_as=int | str, consumes=True, idle=5, retry=3600):
         self.sent, self.is_mended = [], False
         self.app = app = Service("mail")
-        letters = app.own_keys(int, durable=True, idle=5).records("letters", read_as)
+        letters = app.own_keys(int, durable=True, idle=idle).records("letters", read_as)
 
         @app.on("write", once=True)
         async def write(request: Request, texts: list[int | str]) -> None:
@@ -41,7 +43,7 @@ class Mail:
             await send([record.value for record in records])
 
         if consumes:
-            letters.consume(retry=[3600], batch=batch)(deliver_batch if batch else deliver)
+            letters.consume(retry=[retry], batch=batch)(deliver_batch if batch else deliver)
 
 
 async def found(port, check="queues"):
@@ -169,3 +171,28 @@ async def test_records_without_a_consumer_are_a_finding_although_their_key_is_cl
     await restart(port, drop=("letters", ""))
     await trio.sleep(2)
     assert await found(port, "unconsumed") == []
+
+
+async def test_failing_keys_that_do_not_fit_into_memory_stay_closed_until_their_retries(cluster, monkeypatch):
+    monkeypatch.setattr(idle_keys, "MOST_KEPT_OPEN", 4)
+    monkeypatch.setattr(due_keys, "MOST_KEPT_OPEN", 4)
+    monkeypatch.setattr(open_memory, "OPEN_KEY_BYTES", 64 * 1024)
+    opened = []
+    add = idle_keys.IdleKeys.add
+    monkeypatch.setattr(idle_keys.IdleKeys, "add", lambda *given: opened.append(1) or add(*given))
+    mail = Mail(idle=300, retry=200)
+    (port,) = await start_ports(cluster, 1, mail.app, state_memory=1024 * 1024)
+    for key in range(40):
+        await port.node.call(mail.write, str(key), ["bad"])
+        await trio.sleep(0.1)
+    assert port.node.ownership_statistics().scopes < 20
+
+    opened.clear()
+    await trio.sleep(150)
+    assert len(opened) <= 2 * 4
+    assert measured(port)[1] == 150
+    assert len((await port.findings())["queues"]) > 20  # also the closed keys
+
+    mail.is_mended = True
+    await trio.sleep(52)
+    assert len(mail.sent) == 40
