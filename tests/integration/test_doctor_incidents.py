@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from swimring import Request, Service, open_node
+from swimring import DueRecord, Request, Service, open_node
 from swimring.admin.http import AdminRoutes
 from swimring.admin.inspection.doctor_checks import (
     dial_findings,
@@ -25,6 +25,7 @@ from swimring.admin.inspection.doctor_checks import (
 from swimring.admin.inspection.node_reports import EventRow, Report, read_report
 from swimring.cli.cluster import doctor as doctor_command
 from swimring.node.requests import builtin_handlers
+from swimring.ownership.commands import failing_work
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.access.certificate_authority import Authority
 from tests.support.databases.fail_over import open_nodes
@@ -181,6 +182,33 @@ def test_the_report_of_a_node_that_has_seen_a_state_overwritten_is_a_warning():
 
     reports = run_simulation(reports_after_a_partition, seed=0)
     assert {finding.verdict for report in reports for finding in loss_findings("n", report)} == {"warn"}
+
+
+@pytest.mark.crashes_on_purpose
+async def test_a_failing_consumer_is_named_and_so_are_unread_rows(run, monkeypatch, tmp_path):  # noqa: F811
+    mail = Service("mail")
+    letters = mail.own_keys(int, durable=True).records("letters", str)
+    tried = trio.Semaphore(0)
+
+    @mail.on("write", once=True)
+    async def write(request: Request) -> None:
+        letters.of(request).append("hello")
+
+    @letters.consume(retry=[3600])
+    async def deliver(request: Request, record: DueRecord[str]) -> None:
+        tried.release()
+        raise ConnectionError("no provider")
+
+    async with open_nodes(1, mail, storage=tmp_path / "mail.sqlite") as (node,):
+        for key in "ada", "bob":
+            await node.call(write, key)
+            await tried.acquire()
+            await node.call(write, key)  # its commit follows that of the failure
+        for most_rows in 256, 1:
+            monkeypatch.setattr(failing_work, "MOST_ROWS", most_rows)
+            _, out, _ = await trio.to_thread.run_sync(run, "doctor", f"--join={node.me.address}")
+            assert "record 1 has failed once, last with ConnectionError: no provider" in out
+            assert ("not all closed ones were checked" in out) == (most_rows == 1)
 
 
 async def test_a_member_whose_report_is_late_is_named(doctor, monkeypatch):
