@@ -334,6 +334,33 @@ async def test_a_route_cannot_hide_a_guarded_one_whose_parameter_has_another_nam
             pass
 
 
+@pytest.mark.parametrize("wide", ["{key}", "{key:path}"])
+@simulated
+async def test_a_parameter_cannot_take_the_path_of_a_later_route_whose_key_the_server_decides(network, wide):
+    anyones = asgi.route(f"POST /tabs/{wide}/drinks", add)
+    own = asgi.route("POST /tabs/mine/drinks", add, given={"key": signed_in})
+    with pytest.raises(ProgramFailed, match="include the narrower one first"):  # all users would share the key "mine"
+        async with served(network, anyones, own):
+            pass
+    async with served(
+        network, own, anyones, asgi.route("GET /tabs/mine/drinks", show, given={"key": signed_in})
+    ) as web:
+        for user in "ada", "bob":
+            assert (await web.post("/tabs/mine/drinks", {"drink": "tea"}, cookie=f"session={user}")).json == 1
+
+
+@simulated
+async def test_a_guarded_route_may_take_the_paths_that_an_earlier_one_leaves(network):
+    routers = (
+        asgi.route("GET /tabs/{key:int}", show),
+        asgi.route("GET /tabs/{guest}", whose, given={"guest": checked_guest}),
+        asgi.route("GET /tabs/{guest:path}", whose, given={"guest": checked_guest, "key": signed_in}),
+    )
+    async with served(network, *routers) as web:
+        assert (await web.fetch("GET", "/tabs/ada", cookie="session=ada")).json == "None ada"
+        assert (await web.fetch("GET", "/tabs/a/b", cookie="session=a/b")).json == "a/b a/b"
+
+
 def test_the_document_has_each_parameter_once_and_in_its_place():
     async def logged(key: str) -> None:
         pass
