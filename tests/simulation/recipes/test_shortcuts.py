@@ -37,6 +37,16 @@ async def test_open_keys_take_one_call_for_each_owner(cluster, place):
     assert calls["get"] <= 2
 
 
+@pytest.mark.parametrize("place", [{"replicas": 1}, {"durable": True}])
+async def test_the_shortcut_reads_the_open_keys_and_opens_no_other(cluster, place):
+    store = KeyValue("kv", int, **place)
+    (only,) = await cluster.start(1, store)
+    version = await store.put(only.node, "open", 7)
+    found = await only.node.call(store._get_many, "closed", ["closed", "open"], confirmed=True)
+    assert found == [(1, Entry(7, version))]
+    assert await store.get_many(only.node, ["closed", "open"]) == {"open": 7}
+
+
 @pytest.mark.parametrize(
     ("values", "limits"),
     [
