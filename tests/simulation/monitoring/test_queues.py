@@ -116,6 +116,25 @@ async def test_a_record_that_cannot_be_read_is_named_and_can_be_dropped(cluster,
     assert mail.sent == [2]
 
 
+async def test_a_drop_leaves_a_consumer_paused_and_a_retry_does_not(cluster):
+    mail = Mail()
+
+    @mail.app.on("pause", once=True)
+    async def pause(request: Request) -> None:
+        await request.own.remind("letters", after=3600)
+
+    (port,) = await start_ports(cluster, 1, mail.app)
+    await port.node.call(pause, "ada")
+    await port.node.call(mail.write, "ada", [1, 2, 3])
+    for record in 1, 2:
+        assert (await restart(port, retry=("letters", record))).dropped == 1
+        await trio.sleep(2)
+    assert mail.sent == []
+    await restart(port, retry=("letters", None))
+    await trio.sleep(2)
+    assert mail.sent == [3]
+
+
 async def test_a_mistyped_order_changes_nothing(cluster):
     mail = Mail()
     (port,) = await start_ports(cluster, 1, mail.app)
