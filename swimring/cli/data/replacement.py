@@ -4,7 +4,8 @@
 both have the user as their key, so with ``--replace`` each profile would take the place of a wallet.
 
 A reminder that has run since the export would run again under the same id. The keys that it has called keep their saved
-answers through the import, so they would skip its calls, whose effects the import has taken back.
+answers through the import, so they would skip its calls, whose effects the import has taken back. The reminder
+of ``keep=`` makes no calls.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from swimring.admin.inspection.state_file import Header, StateLine
 from swimring.errors import ConfigError
 from swimring.net import SystemHost
 from swimring.state import read_reminders
+from swimring.state.consumers import KEEP
 
 if TYPE_CHECKING:
     from swimring.admin.inspection.state_file import Lines
@@ -39,7 +41,8 @@ def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
             if isinstance(line, Header):
                 service = line.service
             elif isinstance(line, StateLine) and line.state:  # the line of a deleted key replaces nothing
-                if any(held.will_run and held.due <= now for held in read_reminders(line.reminders, now=0.0)):
+                reminders = read_reminders(line.reminders, now=0.0)
+                if any(held.will_run and held.due <= now and held.name != KEEP for held in reminders):
                     found = f"line {number} has a reminder that may have run since, and its calls would be skipped"
                     remedy = "import into an empty storage without --replace, or make it due later if it has not run"
                     raise ConfigError("replace", True, f"{found}; {remedy}")  # noqa: FBT003

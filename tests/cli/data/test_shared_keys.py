@@ -14,6 +14,8 @@ from swimring.admin.inspection.state_file import End, Header, StateLine, to_docu
 from swimring.cli.data.replacement import check_replacement
 from swimring.cli.data.state import import_states, read_export
 from swimring.codec import encode
+from swimring.state import StoredReminder
+from swimring.state.consumers import KEEP
 from tests.support.system.windows_pipes import open_as_on_windows
 
 
@@ -57,3 +59,14 @@ def test_any_other_file_is_read_whole_after_the_check(given, second):
     with read_export(file, check=partial(check_replacement, "wallets")) as (first, lines):
         assert first.service == "asia"
         assert [type(line) for _, line in lines] == [StateLine, StateLine, End, Header, StateLine, End]
+
+
+def test_a_due_reminder_is_refused_but_not_the_removal_of_expired_records():
+    def check(name):
+        due = StoredReminder(name=name, token=bytes(8), due=1.0).to_wire(now=0.0)
+        line = StateLine(key=b"ada", state=encode({}), reminders=[due])
+        check_replacement(None, Header(service="mail", version=1), iter([(2, line)]))
+
+    check(KEEP)
+    with pytest.raises(ConfigError, match="may have run since"):
+        check("letters")
