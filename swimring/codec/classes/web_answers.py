@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, get_origin
 
 from swimring.codec.values.constraints import is_field_info
-from swimring.codec.values.hints import peel, split
+from swimring.codec.values.hints import is_from, options_of, peel, split
 
 from .delegation_choice import FirmRefusal
 from .struct_types import ClassType
-from .structs import all_classes_in, all_parts_of, walk
+from .structs import all_classes_in, all_parts_of, open_variables, walk
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from swimring.codec.values.validator import Form, Validator
 
     from .struct_types import Field, StructType
@@ -42,18 +45,54 @@ def refuse_shown(annotation: object) -> None:
                 allowed = "Annotated[..., Field(exclude=True)] at the field: pydantic writes this answer of a route"
                 raise FirmRefusal(f"{found.name}.{field.name}", "exclude=True behind a type alias", allowed)
     for hint, _described in all_parts_of(annotation):
-        if isinstance(hint, TypeVar) and not hint.has_default() and _hides_part(hint.__bound__):
-            allowed = "a generic class with its arguments, as in Page[User]: a route would show what that bound hides"
-            raise FirmRefusal(f"the type variable {hint.__name__}", hint.__bound__, allowed)
+        for variable in open_variables(hint):
+            with suppress(NameError):  # the bound exists only for type checkers
+                if not variable.has_default() and _hides_part(variable.__bound__):
+                    allowed = "a generic class with its arguments, as in Page[User]: "
+                    allowed += "a route would show what that bound hides"
+                    raise FirmRefusal(f"the type variable {variable.__name__}", variable.__bound__, allowed)
 
 
 def _hides_part(bound: object) -> bool:
     """Return whether a bound has an exclusion or a serializer outside of models. pydantic writes it as `Any`."""
     for _hint, marks, found in walk(bound, enters=lambda _field, owner: not getattr(owner, "parses", False)):
-        defaults = [field.default for field in found.fields] if found and not getattr(found, "parses", False) else []
-        if any(_excludes(mark) or hasattr(mark, "when_used") for mark in (*marks, *defaults)):
+        if any(map(_hides, marks)):
+            return True
+        if found is None or getattr(found, "parses", False):
+            continue
+        if any(serialized_names(found.kind)) or any(_hides(field.default) for field in found.fields):
             return True
     return False
+
+
+def _hides(mark: Any) -> bool:
+    return (
+        bool(mark.exclude or getattr(mark, "exclude_if", None)) if is_field_info(mark) else hasattr(mark, "when_used")
+    )
+
+
+def serialized_names(kind: type) -> Iterator[str]:
+    """Yield the fields for which a class has a method or an option that serializes them; ``*`` stands for all."""
+    if options_of(kind, {}).get("json_encoders"):
+        yield "*"
+    for base in getattr(kind, "__orig_bases__", ()):  # those of a TypedDict are not in its __mro__
+        if hasattr(parent := get_origin(base) or base, "__required_keys__"):
+            yield from serialized_names(parent)
+    # pydantic also obeys its decorators and options in a plain dataclass, but does not collect them in the class.
+    for name, field in getattr(kind, "__dataclass_fields__", {}).items():
+        if field.metadata.get("exclude") or field.metadata.get("exclude_if"):
+            yield name
+    members = [
+        member for base in kind.__mro__ for member in vars(base).values()
+    ]  # a look at one may build a deferred model
+    decorators = [getattr(member, "decorator_info", None) for member in members if is_from(type(member), "pydantic")]
+    if (methods := getattr(kind, "__pydantic_decorators__", None)) is not None:
+        decorators += [
+            serializer.info for serializer in (methods.field_serializers | methods.model_serializers).values()
+        ]
+    for decorator in decorators:
+        if hasattr(decorator, "when_used"):
+            yield from getattr(decorator, "fields", "*")
 
 
 def without_withheld(whole: Validator, found: StructType, form: Form) -> Validator:

@@ -1,0 +1,176 @@
+"""A route shows no value that a serializer masks, wherever the serializer stands."""
+
+from dataclasses import dataclass, field
+from typing import Annotated, NewType, TypedDict
+
+import pytest
+from pydantic import BaseModel, Field, PlainSerializer, field_serializer, model_serializer
+
+from swimring import ConfigError, Service, asgi
+from swimring.asgi.generated_routes.json_types import JsonType
+from swimring.codec import pack, register, unpack
+
+NUMBER = "4000123"
+MASK = PlainSerializer(lambda _: "*", when_used="json")
+
+
+class Money:
+    def __init__(self, cents):
+        self.cents = cents
+
+
+register(Money, dump=lambda money: money.cents, load=Money)
+
+
+@dataclass
+class Card:
+    number: Annotated[str, MASK]
+
+
+@dataclass
+class ByMethod:
+    number: str
+
+    @field_serializer("number")
+    def mask(self, number):
+        return "*"
+
+
+@dataclass
+class AsWhole:
+    number: str
+
+    @model_serializer
+    def mask(self):
+        return {"number": "*"}
+
+
+class Entries(TypedDict):
+    number: str
+
+    @field_serializer("number")
+    def mask(self, number):
+        return "*"
+
+
+@dataclass
+class ByCondition:
+    number: Annotated[str, Field(exclude_if=bool)]
+
+
+@dataclass
+class ByMetadata:
+    number: str = field(metadata={"exclude": True})
+
+
+@dataclass
+class Excluded:
+    number: Annotated[str, Field(exclude=True)]
+
+
+@dataclass
+class WithDefault[T = Card]:
+    item: T
+
+
+@dataclass
+class Payment:
+    card: Card
+    price: Money
+
+
+class Receipt(BaseModel, arbitrary_types_allowed=True):
+    card: Card
+    price: Money
+
+
+class WrittenReceipt(Receipt):
+    @field_serializer("price")
+    def write_price(self, price) -> int:
+        return price.cents
+
+
+@dataclass
+class WithoutCard:
+    card: Annotated[Card, Field(exclude=True)]
+    price: Money
+
+
+@dataclass
+class Declined(Exception):
+    card: Card
+    price: Money
+
+
+class Expired(Exception):
+    def __init__(self, payment: Payment):
+        self.payment = payment
+
+
+type Nested[T] = list[Nested[T]] | Annotated[T, MASK]
+
+
+def returning(hint, errors=()):
+    async def get(request):
+        raise AssertionError
+
+    get.__annotations__ = {"return": hint}
+    return Service("s", errors=errors).on("get")(get)
+
+
+def answer(hint, value):
+    get = returning(hint)
+    asgi.routes(get)
+    return JsonType(hint).write(get.load_result(unpack(pack(get.dump_result(value)))))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "shown"),
+    [
+        (list[ByMethod], [ByMethod(NUMBER)], '[{"number":"*"}]'),
+        (AsWhole, AsWhole(NUMBER), '{"number":"*"}'),
+        (Entries, {"number": NUMBER}, '{"number":"*"}'),
+        (ByCondition, ByCondition(NUMBER), "{}"),
+        (ByMetadata, ByMetadata(NUMBER), "{}"),
+        (NewType("Debit", Card), Card(NUMBER), '{"number":"*"}'),
+        (Nested[str], [NUMBER], '["*"]'),
+        (WithDefault, WithDefault(Card(NUMBER)), '{"item":{"number":"*"}}'),
+        (WrittenReceipt, WrittenReceipt(card=Card(NUMBER), price=Money(3)), '{"card":{"number":"*"},"price":3}'),
+        (WithoutCard, WithoutCard(Card(NUMBER), Money(3)), '{"price":3}'),
+    ],
+)
+def test_an_answer_is_masked(hint, value, shown):
+    assert answer(hint, value) == shown
+
+
+@pytest.mark.parametrize(("hint", "errors"), [(Payment, []), (Receipt, []), (None, [Declined]), (None, [Expired])])
+def test_a_serializer_beside_a_type_that_pydantic_cannot_write_gets_no_route(hint, errors):
+    get = returning(hint, errors)
+    with pytest.raises(ConfigError, match="Only pydantic runs serializers"):
+        asgi.routes(get)
+
+
+def test_an_input_may_have_both():
+    assert not JsonType(Payment, is_input=True).is_of_pydantic
+
+
+@pytest.mark.parametrize("kind", [Card, ByMethod, ByCondition, Excluded])
+def test_a_generic_dataclass_needs_its_arguments_if_its_bound_hides_a_part(kind):
+    @dataclass
+    class Page[T: kind]:
+        item: T
+
+    with pytest.raises(ConfigError, match="with its arguments"):
+        asgi.routes(returning(Page))
+    assert NUMBER not in answer(Page[kind], Page(kind(NUMBER)))
+
+
+def test_a_model_in_a_bound_hides_its_parts_itself():
+    class Masked(BaseModel):
+        card: Card
+
+    @dataclass
+    class Page[T: Masked]:
+        item: T
+
+    assert answer(Page, Page(Masked(card=Card(NUMBER)))) == '{"item":{"card":{"number":"*"}}}'
