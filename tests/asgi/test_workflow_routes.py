@@ -95,6 +95,19 @@ async def test_only_the_user_in_the_arguments_reaches_a_run(cluster, starter):
         assert (await web.fetch("GET", "/orders/watch?key=o1", user="ada")).events[0].data["status"] == "done"
 
 
+async def test_chosen_routes_keep_a_run_to_its_user(cluster):
+    [one], program = await cluster.start(1, orders), FastAPI()
+    handlers = {handler.cmd: handler for handler in orders.public_endpoints}
+    for operation, command in ("PUT /orders/{key}", "purchase"), ("GET /orders/{key}", "status"):
+        program.include_router(asgi.route(operation, handlers[command], given=GIVEN))
+    with pytest.raises(ConfigError, match="none of these handlers"):
+        asgi.route("GET /orders/{key}", handlers["status"], given={"costumer": signed_in})
+    async with publish(None, one.node) as state:
+        web = RunningProgram(program, state)
+        await web.fetch("PUT", "/orders/o1", b'{"seat": "A7"}', content_type="application/json", user="ada")
+        assert [(await web.fetch("GET", "/orders/o1", user=user)).status for user in ("ada", "eve")] == [200, 404]
+
+
 async def test_a_run_without_the_user_among_its_arguments_belongs_to_its_starter(cluster):
     async with serving(cluster, given=GIVEN) as (node, web):
         await web.post("/orders/report?key=r1", user="ada")
