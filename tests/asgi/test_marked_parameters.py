@@ -2,13 +2,16 @@
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Annotated
 
 import pytest
 from fastapi import Cookie, Depends, FastAPI, Header, HTTPException, Security
 
 from swimring import Channel, ConfigError, Request, Service, asgi
+from swimring.service import contract_source
 from tests.support.simulation.simulated_nodes import simulated
+from tests.support.values.written_contracts import check, imported
 from tests.support.web.asgi_program import running_program
 
 
@@ -48,6 +51,9 @@ async def generic(request: Request, me: SignedIn[str]) -> str:
     return me
 
 
+async def optional(request: Request, me: Me | None = None) -> None: ...
+
+
 async def of_header(request: Request, me: Annotated[str, Header()]) -> None: ...
 
 
@@ -69,15 +75,27 @@ async def paged(request: Request, paging: Annotated[Paging, Depends()]) -> int:
 
 
 @pytest.mark.parametrize(
-    "function", [annotated, as_default, aliased, generic, of_header, of_cookie, in_class, stream, socket]
+    "function", [annotated, as_default, aliased, generic, optional, of_header, of_cookie, in_class, stream, socket]
 )
-def test_a_marked_parameter_is_refused_with_the_remedy(function):
-    handler = Service("office").on("report", idempotent=True)(function)
+@pytest.mark.parametrize("is_of_contract", [False, True])
+def test_a_marked_parameter_is_refused_with_the_remedy(function, is_of_contract):
+    app = Service("office")
+    handler = app.on("report", idempotent=True)(function)
+    if is_of_contract:
+        handler = imported(contract_source(app)).report
+    asgi.routes(handler, given={"me": signed_in})
     with pytest.raises(ConfigError, match=r"given=\{'me'"):
         asgi.routes(handler)
     for operation in "GET /report", "GET /report/{me}":
         with pytest.raises(ConfigError, match=r"given=\{'me'"):
             asgi.route(operation, handler)
+
+
+@pytest.mark.parametrize("function", [annotated, as_default, paged])
+def test_the_mark_is_no_difference_between_a_contract_and_its_service(function):
+    app = Service("office")
+    app.on("report")(function)
+    assert check(imported(contract_source(app)), SimpleNamespace(app=app)) == ([], [])
 
 
 @pytest.mark.parametrize("function", [annotated, as_default, aliased, generic])
