@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
@@ -64,6 +64,7 @@ def tender(hint, default=None, **methods):
 
 PRICES = defaultdict[str, float]
 NESTED = defaultdict[str, PRICES]
+LATEST = defaultdict[str, deque[float]]
 FACTORIES = {
     "a lambda": (tender(PRICES), lambda: math.inf, True),
     "a function": (tender(PRICES), unbounded, True),
@@ -75,6 +76,8 @@ FACTORIES = {
     "in a dict with such a default": (tender(dict[str, float], float), unbounded, True),
     "of the inner level": (tender(NESTED), lambda: defaultdict(lambda: -1), True),
     "of a dataclass": (tender(defaultdict[str, Score]), lambda: Score(math.inf), True),
+    "a bounded deque": (tender(LATEST), lambda: deque(maxlen=3), True),
+    "the bounded deque of the default": (tender(LATEST, lambda: deque(maxlen=3)), partial(deque, maxlen=3), False),
     "int for float": (tender(PRICES), int, False),
     "an equal Decimal": (tender(defaultdict[str, Decimal]), lambda: Decimal("0.00"), False),
     "that of the default": (tender(PRICES, unbounded), lambda: float("inf"), False),
@@ -99,6 +102,14 @@ def test_a_defaultdict_is_not_stored_if_it_would_come_back_with_another_default(
     for write in [Serializer(kind).dump, partial(state.check, unknown=())] * 2:
         with refused_if(is_refused, LocalProtocolError, r"Tender\.lowest.*default of the field"):
             write(value)
+
+
+def test_a_bounded_deque_does_not_pass_for_an_unbounded_one_that_was_stored_before():
+    kind = tender(LATEST)
+    serializer = Serializer(kind)
+    serializer.dump(kind(defaultdict(partial(deque))))
+    with pytest.raises(LocalProtocolError, match="another factory"):
+        serializer.dump(kind(defaultdict(partial(deque, maxlen=3))))
 
 
 def test_a_factory_is_checked_in_each_item_of_a_large_state_that_has_passed_before():
@@ -168,6 +179,13 @@ def test_a_stored_dataclass_with_an_unannotated_value_is_refused_but_may_be_sent
         Service("pages").own_keys(kind, durable=True, auto_create=False)
     compile_validator(kind)
     compile_validator(kind, form=RESULT)
+
+
+@pytest.mark.parametrize(("value", "is_refused"), [("kg", False), (None, False), ([], True), (([],), True)])
+def test_a_frozen_dataclass_needs_no_annotation_for_a_value_that_cannot_change(value, is_refused):
+    kind = make_dataclass("Weight", [("amount", int)], namespace={"unit": value}, frozen=True)
+    with refused_if(is_refused, ConfigError, "unit without an annotation"):
+        assert Serializer(kind).load(Serializer(kind).dump(kind(2))).unit == value
 
 
 def test_constants_methods_private_names_and_mixins_need_no_annotation():

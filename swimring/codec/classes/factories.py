@@ -146,7 +146,8 @@ def _mark_of(factory: Any) -> object:
     with suppress(Exception):  # it fails loudly at a missing key, too
         if _is_pure(factory):
             made = factory()
-            return type(made), repr(made) if made else ""  # an empty defaultdict shows the address of its factory
+            shown = repr(made) if made else ""  # an empty defaultdict shows the address of its factory
+            return type(made), shown, _bound_of(made)
     return None
 
 
@@ -157,9 +158,16 @@ def _make_other_values(factory: Any, other: Any) -> bool:
         made, loaded = factory(), other()
         if differs(made, loaded) and repr(made) != repr(loaded):  # NaN differs from itself
             return True
+        if _bound_of(made) != _bound_of(loaded):
+            return True
         factory = getattr(made, "default_factory", None)
         other = getattr(loaded, "default_factory", None)
     return False
+
+
+def _bound_of(made: object) -> int | None:
+    """Return the ``maxlen`` of a deque, which ``==`` ignores."""
+    return made.maxlen if isinstance(made, deque) else None
 
 
 def _is_pure(part: Any, outer: tuple[object, ...] = ()) -> bool:
