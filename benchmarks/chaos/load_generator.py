@@ -130,9 +130,7 @@ class LoadGenerator:
         """Return the longest wait of an idempotent call within ``spans``, in seconds."""
         return max(longest_wait(self.records, *span) for span in spans)
 
-    async def verify(
-        self, nursery: trio.Nursery, *, patience: float = 60.0, most: int = 10_000
-    ) -> dict[str, Any]:
+    async def verify(self, nursery: trio.Nursery, *, patience: float = 60.0, most: int = 10_000) -> dict[str, Any]:
         """Read up to ``most`` keys, the most incremented first, and compare them with the acknowledged calls."""
         counted = self.book.counted(most)
         keys, lost = iter(counted), []

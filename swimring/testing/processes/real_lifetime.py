@@ -17,8 +17,8 @@ import trio
 from swimring._internal.platforms import require_unix
 from swimring.storage.mongodb.url import is_mongodb
 from swimring.testing.clusters.cluster_node import NAME_IN_BOTH_WORLDS
-from swimring.testing.clusters.skips import skip_on_processes
 from swimring.testing.clusters.load import check_mistakes
+from swimring.testing.clusters.skips import skip_on_processes
 from swimring.testing.world.runtime.simulation import seed_of_processes
 from swimring.testing.world.runtime.stray_cancellations import checking_nurseries
 
