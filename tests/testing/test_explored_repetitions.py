@@ -102,8 +102,7 @@ def test_the_next_write_comes_between_an_idempotent_write_and_its_retry(through_
     assert is_quiet(summary_of(scores(remembers=100, through_service=through_service), only="retry"))
 
 
-@pytest.mark.release
-def test_a_setter_that_counts_its_changes_survives_a_late_retry():
+def lamp(*, expects_count):
     async def test(cluster):
         app = Service("lamps")
         lamps = app.own_keys(list[str], durable=True)
@@ -120,10 +119,45 @@ def test_a_setter_that_counts_its_changes_survives_a_late_retry():
         node = await start(cluster, app)
         await node.call(paint, "hall", "red")
         await node.call(paint, "hall", "blue")
-        colour, _changes = await node.call(look, "hall")
+        colour, changes = await node.call(look, "hall")
+        assert changes == 2 or not expects_count
         assert colour == "blue"
 
-    assert is_quiet(summary_of(test, only="retry"))
+    return test
+
+
+@pytest.mark.release
+def test_a_setter_that_counts_its_changes_survives_a_late_retry():
+    assert is_quiet(summary_of(lamp(expects_count=False), only="retry"))
+
+
+def test_such_a_setter_only_warns_if_the_test_expects_its_count():
+    summary = summary_of(lamp(expects_count=True), only="retry", is_strict=True)
+    assert "warns with a lost reply and a late retry" in summary
+    assert "fails with" not in summary
+
+
+@pytest.mark.release
+def test_a_write_that_counts_twice_fails_a_test_that_reads_after_each_write():
+    async def test(cluster):
+        app = Service("jars")
+        jars = app.own_keys(list[int], durable=True)
+
+        @app.on("drop", idempotent=True)
+        async def drop(request: Request, coin: int) -> None:
+            if jars.of(request).state[-1:] != [coin]:
+                jars.of(request).state.append(coin)
+
+        @app.on("total", idempotent=True)
+        async def total(request: Request) -> int:
+            return sum(jars.of(request).state)
+
+        node = await start(cluster, app)
+        for coin, expected in (10, 10), (50, 60):
+            await node.call(drop, "tips", coin)
+            assert await node.call(total, "tips") == expected
+
+    assert "fails with a lost reply and a late retry" in summary_of(test, only="retry")
 
 
 def trips(*, repairs_after=None, counts_on_each_call=False):

@@ -102,6 +102,8 @@ class OverlapJudge:
                 return judge_run(run, by_order)
             if steps.is_retried and self._fails_in_reverse(run):  # a setter may count or log its changes
                 return judge_run(run, Evidence.SAME_AS_SERIAL)
+            if steps.is_retried and self._may_be_setter(run):
+                return judge_run(run, Evidence.MAYBE_A_COUNTING_SETTER)
             unexplained.append(outcome)
         return judge_run(run, Evidence.UNLIKE_ANY_SERIAL)
 
@@ -175,6 +177,13 @@ class OverlapJudge:
         """Return whether the test fails just as in ``run`` if the partner comes first."""
         reverse = self._steps_of(run.trial)._replace(order=("partner", "first"))
         return fails_alike(self._run_trial(run.trial.in_order(reverse)), run)
+
+    def _may_be_setter(self, run: Run) -> bool:
+        """Return whether the retry may rightly be a third change, as in red, blue, red, which a version counts."""
+        if run.hang or any(map(is_mistake_of_handler, run.errors)):
+            return False
+        orders = self._orders_for(run.trial)
+        return not orders.end_alike() and not orders.pass_test(orders=1)
 
     def _steps_of(self, overlap: Trial) -> Serial:
         return Serial.of(overlap.faults[0], self._script)

@@ -166,6 +166,12 @@ class SerialOrders:
         # A partner may rightly see the held call half done, unless that breaks what the test asserts for any order.
         return not is_held and not self.pass_test(orders=2)
 
+    def end_alike(self) -> bool:
+        """Return whether both orders give the same answers to the steps that follow the partner."""
+        reverse, usual = self._orders[:2]
+        later = {FAILURE, *(step.id for step in self._steps if step.number > self._pair.partner.number)}
+        return later.isdisjoint(self._differences(reverse, self._outcome(usual)))
+
     def pass_test(self, *, orders: int) -> bool:
         """Return whether the test accepts the program's true answers in each of the first so many ``orders``."""
         unprompted = replace(self._trial, is_prompted=False)
