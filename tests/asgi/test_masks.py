@@ -108,6 +108,7 @@ class Expired(Exception):
 
 
 type Nested[T] = list[Nested[T]] | Annotated[T, MASK]
+type Listing[T, Rest = list[T]] = tuple[T, Rest]
 
 
 def returning(hint, errors=()):
@@ -134,6 +135,8 @@ def answer(hint, value):
         (ByMetadata, ByMetadata(NUMBER), "{}"),
         (NewType("Debit", Card), Card(NUMBER), '{"number":"*"}'),
         (Nested[str], [NUMBER], '["*"]'),
+        (Listing[Card], (Card(NUMBER), [Card(NUMBER)]), '[{"number":"*"},[{"number":"*"}]]'),
+        (Listing[Excluded], (Excluded(NUMBER), [Excluded(NUMBER)]), "[{},[{}]]"),
         (WithDefault, WithDefault(Card(NUMBER)), '{"item":{"number":"*"}}'),
         (WrittenReceipt, WrittenReceipt(card=Card(NUMBER), price=Money(3)), '{"card":{"number":"*"},"price":3}'),
         (WithoutCard, WithoutCard(Card(NUMBER), Money(3)), '{"price":3}'),
