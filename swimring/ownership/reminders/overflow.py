@@ -16,14 +16,15 @@ Release 0.17 takes a stub or a reference for a damaged call. It keeps that, and 
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.codec import decode, encode
-from swimring.errors import ConfigError, LocalProtocolError, Overloaded
+from swimring.errors import ConfigError, LocalProtocolError, Overloaded, SwimringError
 from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.group_commit.open_state import new_id
 from swimring.ownership.turns.key_lock import in_turn
@@ -43,7 +44,7 @@ from swimring.state import (
 from swimring.state.records import MAX_UNSAVED
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Iterable, Sequence
 
     from swimring.ownership.activation.activation import Activation
     from swimring.state import RecordLog, Reminders
@@ -294,13 +295,17 @@ def set_apart(call: StoredReminder) -> Reminders:
 
 def should_spill(key: Activation, line: list[StoredReminder]) -> bool:
     """Return whether to move the calls of a line out of the row, if its key has a stub."""
-    if not line[0].failures or line[0].line is None:
-        return False
-    return size_of_reminders(tuple(takewhile(_is_movable, line))) >= _LEAST_SPILL and find_obstacle(key) is None
+    return bool(line[0].failures and _movable(line)) and find_obstacle(key) is None
+
+
+def _movable(line: Iterable[StoredReminder]) -> Reminders:
+    """Return the first calls of a line, if they would leave more room than their stub takes."""
+    calls = tuple(takewhile(_is_movable, line))
+    return calls if size_of_reminders(calls) >= _LEAST_SPILL else ()
 
 
 def _is_movable(call: StoredReminder) -> bool:
-    return SentCall.has_arguments(call.data) and len(call.data) <= _LARGEST_CALL
+    return call.line is not None and SentCall.has_arguments(call.data) and len(call.data) <= _LARGEST_CALL
 
 
 async def spill(key: Activation, first: StoredReminder) -> None:
@@ -310,20 +315,50 @@ async def spill(key: Activation, first: StoredReminder) -> None:
     """
     async with _editing(key) as log:
         stored = key.log.reminders
-        index = _index_of(first, stored)
-        if index is None or find_obstacle(key) is not None:
-            return
-        line = [*takewhile(_is_movable, (call for call in stored if call.name == SEND and call.line == first.line))]
-        # The row has the counts and notes of attempts, so a call that has had one stays there as a reference.
-        begun = max(number for number, call in enumerate(line, 1) if call.attempt)
-        calls = _Calls(first.id, begun, len(line))
-        for number, call in enumerate(line):
-            _put(key, log, calls.record_id(number), call)
-        new = [replace(call, data=calls.refer_to(number, call.data)) for number, call in enumerate(line[:begun])]
-        new.append(_stub(first, calls))
-        moved = {call.id for call in line}
-        behind = [other for other in stored[index:] if other.name != SEND or other.id not in moved]
-        _write(key, (*stored[:index], *new, *behind))
+        line = _movable(call for call in stored if call.name == SEND and call.line == first.line)
+        if line and find_obstacle(key) is None:
+            _write(key, _move(key, log, line, stored))
+
+
+def make_room(key: Activation, state: bytes, reminders: Reminders) -> Reminders:
+    """Move sent calls to records, because ``state`` does not fit beside them; return the reminders for its write.
+
+    It changes nothing unless that write then fits.
+    """
+    if find_obstacle(key) is not None:
+        return reminders
+    lines = defaultdict[str | None, list[StoredReminder]](list)
+    for call in reminders:
+        if call.name == SEND:
+            lines[call.line].append(call)
+    records, _ = key.open_records()
+    position = records.log.last.position
+    with suppress(SwimringError):  # the write then fails for its size
+        records.check_editable()
+        moved = reminders
+        for line in sorted(filter(None, map(_movable, lines.values())), key=size_of_reminders, reverse=True):
+            moved = _move(key, records.log, line, moved)
+            if key.working.size_error(state, moved + _SPARE) is None:
+                break
+        if key.working.size_error(state, moved) is None:
+            return moved
+    records.log.undo(position)
+    return reminders
+
+
+def _move(key: Activation, log: RecordLog, line: Reminders, stored: Reminders) -> Reminders:
+    """Put the first calls of a line into a new segment, and return the reminders with its stub in their place."""
+    first = line[0]
+    # The row has the counts and notes of attempts, so a call that has had one stays there as a reference.
+    begun = max((number for number, call in enumerate(line, 1) if call.attempt), default=0)
+    calls = _Calls(first.id, begun, len(line))
+    for number, call in enumerate(line):
+        _put(key, log, calls.record_id(number), call)
+    references = [replace(call, data=calls.refer_to(number, call.data)) for number, call in enumerate(line[:begun])]
+    index = stored.index(first)
+    moved = {call.id for call in line}
+    behind = [other for other in stored[index:] if other.name != SEND or other.id not in moved]
+    return (*stored[:index], *references, _stub(first, calls), *behind)
 
 
 def drop(stub: StoredReminder, reminders: Reminders) -> Reminders:
