@@ -104,6 +104,25 @@ async def test_a_changed_time_holds_for_the_records_of_an_idle_key(cluster, befo
         assert stored_ids(cluster) == 0
 
 
+@pytest.mark.parametrize(
+    ("times", "written_under"),
+    [([math.inf], 0), ([10, math.inf], 0), ([10, None], 1)],
+    ids=["inf", "raised", "removed"],
+)
+@pytest.mark.parametrize("work", [None, do_nothing], ids=["plain", "consumed"])
+async def test_a_time_that_follows_none_removes_the_rows_of_an_idle_key(cluster, times, written_under, work):
+    for index, keep in enumerate(times):
+        queue = Queue(work, keep=keep)
+        node = await (queue.deploy(cluster) if index else queue.start(cluster))
+        if index <= written_under:
+            await node.call(queue.add, "k", [0] * 3)
+        await trio.sleep(1 if index < len(times) - 1 and not written_under else 30)
+    assert stored_ids(cluster) == 3
+    await Queue(work, keep=20).deploy(cluster)
+    await trio.sleep(90)
+    assert stored_ids(cluster) == 0
+
+
 async def test_no_record_has_a_stamp_while_a_member_runs_the_previous_release(cluster, monkeypatch):
     queue = Queue(note_in_finish, keep=10)
     node = await queue.start(cluster)
