@@ -288,7 +288,7 @@ def range_events(old, new, name):
     return filter(None, range_events_in_slices(old, new, name))
 
 
-def test_lost_and_gained_ranges_are_merged_and_name_the_other_node() -> None:
+async def test_lost_and_gained_ranges_are_merged_and_name_the_other_node() -> None:
     """R5, R8: more than ten ranges with 40 to 100 % of the ring, and the node regains what it lost."""
     rings = Rebalancer(Table(A), cluster="test", points=128)
     alone = rings.snapshot
@@ -308,7 +308,7 @@ def test_lost_and_gained_ranges_are_merged_and_name_the_other_node() -> None:
     assert [(move.start, move.end) for move in back.moves] == [(move.start, move.end) for move in lost.moves]
 
 
-def test_a_node_that_does_not_offer_a_service_gets_no_events_about_it() -> None:
+async def test_a_node_that_does_not_offer_a_service_gets_no_events_about_it() -> None:
     rings = Rebalancer(Table(A, member("b", "chat")), cluster="test")
     before = rings.snapshot
     after = _turned(rings, A, member("b", "chat"), member("c", "chat"))

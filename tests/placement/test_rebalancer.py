@@ -50,7 +50,7 @@ def test_the_debouncer_waits_for_a_pause_up_to_a_limit() -> None:
     assert cut.due == -math.inf
 
 
-def test_the_first_snapshot_is_published_at_once() -> None:
+async def test_the_first_snapshot_is_published_at_once() -> None:
     rebalancer = rebalancer_of(member("b"), member("a"))
     snapshot = rebalancer.snapshot
     assert snapshot.sequence == rebalancer.sequence == 1
@@ -58,7 +58,7 @@ def test_the_first_snapshot_is_published_at_once() -> None:
     assert snapshot.rings["kv"] == HashRing.build({"a": 1, "b": 1}, seed=ring_seed("test"))
 
 
-def test_each_service_has_a_ring_of_the_members_that_offer_it() -> None:
+async def test_each_service_has_a_ring_of_the_members_that_offer_it() -> None:
     rebalancer = rebalancer_of(member("a", "kv", "chat"), member("b", "kv", weight=3), member("c", "chat"))
     assert dict(rebalancer.ring("kv").nodes) == {"a": 1, "b": 3}
     assert dict(rebalancer.ring("chat").nodes) == {"a": 1, "c": 1}
@@ -70,14 +70,14 @@ def test_each_service_has_a_ring_of_the_members_that_offer_it() -> None:
         rebalancer.owner("kv", "k" * 2000)
 
 
-def test_a_service_without_members_has_an_empty_ring() -> None:
+async def test_a_service_without_members_has_an_empty_ring() -> None:
     rebalancer = rebalancer_of(member("a"))
     assert rebalancer.owner("chat", "k") is None
     assert rebalancer.owners("chat", "k", 2) == rebalancer.offering("chat") == ()
     assert rebalancer.version("chat") == HashRing.build({}, seed=ring_seed("test")).version
 
 
-def test_suspects_are_in_the_ring_and_the_dead_and_gone_are_not() -> None:
+async def test_suspects_are_in_the_ring_and_the_dead_and_gone_are_not() -> None:
     rebalancer = rebalancer_of(
         member("a"),
         member("b", status=Status.SUSPECT),
@@ -87,18 +87,18 @@ def test_suspects_are_in_the_ring_and_the_dead_and_gone_are_not() -> None:
     assert list(rebalancer.ring("kv").nodes) == list(rebalancer.snapshot.members) == ["a", "b"]
 
 
-def test_a_member_of_weight_zero_owns_nothing_and_is_asked_only_if_there_is_no_other() -> None:
+async def test_a_member_of_weight_zero_owns_nothing_and_is_asked_only_if_there_is_no_other() -> None:
     rebalancer = rebalancer_of(member("a", "kv"), member("cordoned", "kv", "chat", weight=0))
     assert names(rebalancer.offering("kv")) == ["a"]
     assert names(rebalancer.offering("chat")) == ["cordoned"]
     assert rebalancer.owner("chat", "k") is None
 
 
-def test_a_weight_beyond_the_bound_counts_as_the_bound() -> None:
+async def test_a_weight_beyond_the_bound_counts_as_the_bound() -> None:
     assert rebalancer_of(member("a", weight=60_000)).ring("kv").nodes["a"] == MAX_WEIGHT
 
 
-def test_nodes_that_agree_about_every_key_have_snapshots_of_one_version() -> None:
+async def test_nodes_that_agree_about_every_key_have_snapshots_of_one_version() -> None:
     one, other = rebalancer_of(member("a"), member("b")), rebalancer_of(member("b", generation=7), member("a"))
     assert one.snapshot.version == other.snapshot.version
     assert one.snapshot.version != rebalancer_of(member("a")).snapshot.version

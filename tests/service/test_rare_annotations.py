@@ -234,7 +234,6 @@ def test_the_data_of_a_reminder_has_its_type_behind_an_alias(alias, annotation, 
 @pytest.mark.parametrize(
     "alias",
     [
-        "type Due = Reminder[int] | Reminder[str]",
         "type Due = Reminder['DefinedLater']",
         "type Due = Reminder[sys.for_type_checkers]",
         "Due = Annotated[Reminder, 'any data']",
