@@ -1,12 +1,12 @@
-"""Writes a large result as JSON without building its objects.
+"""Passes large arguments and results between JSON and the wire without building their objects.
 
-A route normally loads the answer into the classes of the result, and dumps those again. That drops unknown fields, adds
+A route normally loads a value into its classes, and dumps those again. That drops or refuses unknown fields, adds
 defaults, hides what is hidden, and runs the program's code. A type is *plain* if it has only dataclasses, lists and
 scalars, without code, marks or hidden fields. A wire value is *exact* if it has just their fields, in order, each
 with the very type that a dump gives.
 
-Invariant: an exact value of a plain type is what a load and a dump would make of it. So it is written as it is, and any
-other value takes the normal way. The test examines all objects of one class together, field by field, which runs in C.
+Invariant: an exact value of a plain type is what a load and a dump would make of it. So it is passed on as it is, and
+any other value takes the normal way. The test examines all objects of one class together, field by field, in C.
 """
 
 from __future__ import annotations
@@ -43,15 +43,20 @@ class _NotPlain(Exception):
     """A part of the type may change or refuse a value."""
 
 
-def writing_exact_results(endpoint: Endpoint[..., Any]) -> Endpoint[..., Any]:
-    """Return a copy of ``endpoint`` whose calls return `Written` for an exact value; itself if that would not pay."""
-    hint = endpoint.signature.result
+def find_exactness_test(hint: object) -> _AreExact | None:
+    """Return the test whether some values of ``hint`` are all exact; None if it is not plain, or that would not pay."""
     compiler = _Compiler()
     try:
         are_exact = compiler.compile(hint, ())
     except _NotPlain:
-        return endpoint
-    if not compiler.has_lists_of_objects or endpoint.signature.returns_streams or runs_program_code(hint):
+        return None
+    return are_exact if compiler.has_lists_of_objects and not runs_program_code(hint) else None
+
+
+def writing_exact_results(endpoint: Endpoint[..., Any]) -> Endpoint[..., Any]:
+    """Return a copy of ``endpoint`` whose calls return `Written` for an exact value; itself if that would not pay."""
+    are_exact = find_exactness_test(endpoint.signature.result)
+    if are_exact is None or endpoint.signature.returns_streams:
         return endpoint
 
     def load_result(value: Any) -> Any:

@@ -1,6 +1,7 @@
-"""A result that is written without its objects has the JSON that its objects would have."""
+"""An argument or a result that a route passes on without its objects is what its objects would give."""
 
 import enum
+import json
 import math
 import random
 from dataclasses import dataclass, field
@@ -15,9 +16,11 @@ import pytest
 from fastapi import FastAPI
 
 from swimring import InvalidResult, Request, Service, asgi, upgrade
+from swimring.asgi.generated_routes.exact_values import Written, writing_exact_results
 from swimring.asgi.generated_routes.json_types import JsonType
-from swimring.asgi.generated_routes.plain_results import Written, writing_exact_results
-from swimring.codec import pack, unpack
+from swimring.codec import encode, json_form, pack, read_json, unpack
+from swimring.service.handlers.endpoint import meaning_of
+from swimring.service.parameters import Dumped
 from tests.support.web.asgi_program import running_program
 
 
@@ -105,6 +108,31 @@ def test_both_ways_write_or_refuse_drawn_answers_alike():
     assert 150 < ways.count(Written) < 300
 
 
+def test_both_ways_send_or_refuse_drawn_arguments_alike():
+    @Service("s").on("put")
+    async def put(request: Request, box: Box) -> None:
+        raise AssertionError
+
+    def outcome(reader, text):
+        try:
+            fields = {"box": reader.validate_python(read_json(text))}
+        except pydantic.ValidationError as error:
+            return error.json()
+        ways.append(type(fields["box"]))
+        message = put.message((), fields)
+        return pack(message), encode(meaning_of(put, (), fields))  # the second makes the id of a call
+
+    direct = pydantic.TypeAdapter(JsonType(Box, is_input=True, passes_exact=True).annotation)
+    normal, rng, ways = pydantic.TypeAdapter(JsonType(Box, is_input=True).annotation), random.Random(0), []
+    for number in range(600):
+        wire = put.message((draw_box(rng),))["box"]
+        if number % 2:
+            damage(wire, rng)
+        text = json.dumps(json_form(wire, non_finite_as_text=True))
+        assert outcome(direct, text) == outcome(normal, text)
+    assert 100 < ways.count(Dumped) < 400
+
+
 @dataclass
 class Masked:
     card: str
@@ -164,3 +192,24 @@ async def test_a_route_answers_with_an_exact_result():
     assert type(writing_exact_results(get).load_result(get.dump_result(box))) is Written
     async with running_program(web) as program:
         assert (await program.post("/s/get?key=k", {})).body.decode() == JsonType(Box).write(box)
+
+
+@pytest.mark.slow
+async def test_a_handler_gets_an_exact_argument_once_for_its_name():
+    app = Service("s")
+    counts = app.own_keys(int, replicas=0)
+
+    @app.on("put", once=True)
+    async def put(request: Request, box: Box) -> int:
+        received.append(box)
+        counts.of(request).state += 1
+        return counts.of(request).state
+
+    box, received = Box(UUID(int=1), [Part("bolt", Size.SMALL, Decimal("1.50"), 0.5, b"1", ["new"], at=TIMES[2])]), []
+    body = {"box": json.loads(JsonType(Box).write(box))}
+    web = FastAPI(lifespan=asgi.lifespan(app, listen="127.0.0.1:0", expect=1))
+    web.include_router(asgi.routes(put))
+    async with running_program(web) as program:
+        answers = [await program.post("/s/put?key=k", body, idempotency_key="a") for _ in range(2)]
+        answers.append(await program.post("/s/put?key=k", body))
+    assert ([answer.body for answer in answers], received) == ([b"1", b"1", b"2"], [box, box])
