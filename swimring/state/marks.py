@@ -4,10 +4,9 @@ Records and receipts are in a table of their own, filed under a life. So a key t
 records of its predecessor, even before they are removed. The mark has these ids, and counters by which a reader notices
 a change.
 
-The mark is stored in disguise, as a reminder (a stored timer) that never runs. Nodes of release 0.3 know no records,
-and may save the key during a rolling upgrade. But every release keeps the reminders of a key in a save, and drops them
-when the key is deleted or expires. And none runs a reminder that has ``is_parked=True`` and ``lost=0``. That is just
-what the mark needs. Only this module knows of the disguise: everywhere else, reminders are those of the program.
+The mark is stored in disguise, as a reminder (a stored timer) with ``is_parked=True`` and ``lost=0``, which never runs.
+So a save keeps it, and the key's deletion or expiry drops it. Only this module knows of the disguise: everywhere else,
+reminders are those of the program.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ forgotten. Besides the answers, the table has five things:
 - *Sent calls*: the hashes of the calls of ``own.send`` that have taken effect in the last minute.
 - *Places*: those of the named calls that have left a digest, in a key without receipts.
 
-Nodes of all releases carry these bytes, so the format never changes. Release 0.3 knows only groups of answers, and none
-of these five. Therefore they look like answers too, but only in the bytes:
+Rows of all releases have these bytes, so the format never changes. It has a place only for groups of answers.
+Therefore these five look like answers too, but only in the bytes:
 
     table      = `_HEAD`, receipts?, group*, digests?
     group      = `_GROUP`, entry*
@@ -162,7 +162,7 @@ class Groups:
 
 def _pop_answer(group: Group, number: int) -> RemovedAnswer:
     answer = group.answer(number)
-    # Release 0.3 may have dropped an answer and left its mark. ``number`` is then that of the mark itself.
+    # A table that release 0.3 has stored may have a mark without its answer. ``number`` is then that of the mark.
     is_unchanged = number | MARK_BIT in group.entries
     del group.entries[number]
     group.entries.pop(number | MARK_BIT, None)
@@ -209,8 +209,8 @@ def encode_table(groups: Groups, forgotten_at: float, receipts: Receipts | None,
     if forgotten_at != -math.inf:
         forgotten_ms = math.ceil(forgotten_at * 1000)
         if receipts is not None:
-            # A node of release 0.3 forgets answers without storing receipts, and begins with the first group. So this
-            # group comes first: as long as a table still has it, no such node has forgotten any of its answers.
+            # This group comes first. So a stored table that still has it has lost no answer to release 0.3, which
+            # forgot groups from the front without storing receipts.
             parts.insert(0, _encode_receipts(receipts, forgotten_ms))
     return _HEAD.pack(math.ceil(now * 1000), forgotten_ms) + b"".join(parts)
 
@@ -219,8 +219,7 @@ def _encode_receipts(receipts: Receipts, forgotten_ms: int) -> bytes:
     missing_until = _NEVER
     if receipts.missing_until != -math.inf:
         missing_until = math.ceil(receipts.missing_until * 1000) - forgotten_ms
-    # When release 0.3 forgets this group, it takes the group's time for that of the youngest forgotten answer. So the
-    # group has just that time, and ``missing_until`` is stored relative to it.
+    # The group has the time of the youngest forgotten answer, and ``missing_until`` is stored relative to that time.
     head = _GROUP.pack(_RECEIPTS_CALLER, forgotten_ms, 0, 1)
     return head + _ENTRY.pack(0, _RECEIPTS.size) + _RECEIPTS.pack(missing_until, receipts.exist)
 
