@@ -319,10 +319,6 @@ async def test_a_node_that_does_not_offer_a_service_gets_no_events_about_it() ->
 
 
 def _turned(rings: Rebalancer, *members: Member) -> RingSnapshot:
-    trio.run(_update, rings, members)
-    return rings.snapshot
-
-
-async def _update(rings: Rebalancer, members: Sequence[Member]) -> None:
     rings.update(members)
     rings.flush()
+    return rings.snapshot
