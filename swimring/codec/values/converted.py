@@ -26,10 +26,15 @@ class Converted:
 
     Without the mark, an object whose converted field breaks such a check is refused when it is stored or sent.
 
+    If a validator inside a ``type`` alias converts, mark the field outside the alias: ``token: Annotated[Token,
+    Converted]``. Otherwise a write can be refused, and an argument or result can be converted again.
+
     A conversion in ``__post_init__``, a validator or a converter applies once, with or without the mark. These cases
     have rules of their own:
 
     - A change in place of an object inside a field is refused if it would apply at each load. Assign new objects.
+      To notice such a change, swimring sometimes runs the constructor twice more. So generate an id only if the object
+      has none yet: ``self.id = self.id or next(ids)``.
     - In JSON from a web client, a field with ``init=False`` is ignored, and a private attribute cannot be set.
     - A value that an earlier version of the class has stored is converted only if converting twice gives the same
       result as converting once, as with ``lower()``. Otherwise it stays as it is, and the node logs ``field.kept``.

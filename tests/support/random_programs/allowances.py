@@ -20,7 +20,7 @@ class Allowance(Enum):
         "That includes calls that only read or that raise. "
         "It excludes streams that follow a key, and handlers with `confirmed=False`.",
     )
-    REMINDER_RUNS_AGAIN = "state.md", "A reminder runs at least once."
+    REMINDER_RUNS_AGAIN = "reminders.md", "A reminder runs at least once"
     FULL_MEMORY = "state.md", "a checkpoint that grows a state raises `Overloaded`; no stored state is dropped"
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
@@ -28,7 +28,7 @@ class Allowance(Enum):
         "After deleting its key, a handler can still read `own.state` until its turn ends. "
         "To create the key again, assign a new state",
     )
-    OLDER_THAN_A_DELETION = "state.md", "After a key is deleted, code that began earlier gets `OwnershipLost`"
+    OLDER_THAN_A_DELETION = "state.md", "raises `OwnershipLost` once the key has been deleted"
     EARLY_RECORDS = (
         "records.md",
         "can also see another handler's `put` or `delete` just before that handler's `checkpoint()` returns.",
