@@ -1,6 +1,8 @@
 """A route shows no value that a serializer masks, wherever the serializer stands."""
 
+from collections import defaultdict
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import Annotated, NewType, TypedDict
 
 import pytest
@@ -151,6 +153,17 @@ def test_a_serializer_beside_a_type_that_pydantic_cannot_write_gets_no_route(hin
     get = returning(hint, errors)
     with pytest.raises(ConfigError, match="Only pydantic runs serializers"):
         asgi.routes(get)
+
+
+@pytest.mark.parametrize(("part", "name"), [(Money, "Money"), (defaultdict[str, Decimal], "default factory.*Decimal")])
+def test_the_refusal_names_the_type_that_pydantic_cannot_write(part, name):
+    @dataclass
+    class Customer:
+        card: Card
+        spent: part
+
+    with pytest.raises(ConfigError, match=name):
+        asgi.routes(returning(Customer))
 
 
 def test_an_input_may_have_both():

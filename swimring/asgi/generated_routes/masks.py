@@ -32,7 +32,8 @@ def masking_adapter(hint: Any) -> TypeAdapter[Any] | None:
         adapter = TypeAdapter[Any](hint)
         adapter.json_schema(mode="serialization")  # only a test
     except PydanticUserError as error:
-        found = "a serializer beside a type that pydantic cannot write, such as a registered one"
+        reason = error.message.partition(". ")[0]  # its first sentence names the type
+        found = f"a serializer beside a type that pydantic cannot write ({reason})"
         allowed = "a class without serializers, whose values the handler has masked. Only pydantic runs serializers"
         raise ConfigError(f"{hint} in the answer of a route", found, allowed) from error
     return adapter
