@@ -208,8 +208,9 @@ def test_half_done_work_only_warns_if_the_test_counts_on_each_of_its_calls():
 
 
 @pytest.mark.release
-def test_a_reminder_may_finish_such_work_much_later():
-    assert is_quiet(summary_of(trips(repairs_after=600), 2, only="orphan", is_strict=True))
+@pytest.mark.parametrize("seconds", [600, 86_400])
+def test_a_reminder_may_finish_such_work_much_later(seconds):
+    assert is_quiet(summary_of(trips(repairs_after=seconds), 2, only="orphan", is_strict=True))
 
 
 def mirror_of_stock(*, merges):

@@ -3,7 +3,7 @@
     ada's call bills her -> ada leaves -> the node crashes -> she has paid for a course that she is not in
 
 All later answers are compared with two *controls*, in which the step is never sent, or runs to its end. If neither
-fits after a short gap, the program gets an hour, in which a reminder may finish the work or undo it.
+fits after a short gap, the program gets an hour and then days, in which a reminder may finish or undo the work.
 
 Half-done work can be intended: a cancelled login rightly counts as an attempt. So it is a certain bug only if the test
 accepts both controls. Such a test states what has to hold whether or not the step has run.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from .runs import RECOVERS_WITHIN, Serial
 from .serial_orders import FAILURE, SerialOrders, outcome_of
@@ -22,6 +22,9 @@ from .verdicts import Evidence, Judgement, Verdict, judge_run
 if TYPE_CHECKING:
     from .runs import Run, RunTrial, Trial
     from .script import Script, Step
+
+_LONGEST_GAP: Final = 3 * 86_400.0
+"""Seconds. A reservation, say, may expire only after a day or two."""
 
 
 class _Controls(SerialOrders):
@@ -64,6 +67,10 @@ class DepartureJudge:
         full = self._judge_once(trial)
         if full.verdict is not Verdict.FAILS:
             return full
+        if full.run.timeline.longest_skip >= trial.gap / 4:  # with frequent timers, days are slow to simulate
+            latest = self._judge_once(trial.with_gap(_LONGEST_GAP))
+            if latest.verdict is not Verdict.FAILS:
+                return latest
         is_certain = self._controls_of(trial).are_accepted  # case: left half done
         return judge_run(full.run, Evidence.LEFT_HALF_DONE if is_certain else Evidence.MAYBE_HALF_DONE_ON_PURPOSE)
 
