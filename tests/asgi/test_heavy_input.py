@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # most route
 
 @dataclass
 class Point:
-    x: int
+    x: float
 
 
 class Model(BaseModel):
@@ -127,7 +127,7 @@ def stages(monkeypatch):
     return found
 
 
-POINTS = [{"x": 1}] * 137
+POINTS = [{"x": 1}] * 137  # the int has to be converted, so a route cannot pass these on as exact
 
 
 async def test_each_stage_of_a_heavy_body_runs_in_a_thread(weigh, stages):
@@ -177,6 +177,7 @@ async def test_code_of_the_program_stays_on_the_event_loop(weigh, stages):
 
 REQUESTS = [
     ("points", {"value": POINTS}),
+    ("points", {"value": [{"x": 1.5}] * 137}),
     ("points", {"value": [{"x": 1}, {"x": "a"}]}),
     ("points", {"value": [], "other": 1}),
     ("points", {}),
@@ -191,8 +192,8 @@ REQUESTS = [
     ("add", {"value": []}),
     ("add?key=k", {"value": POINTS}),
     ("add?key=k", {"value": [], "user": "bob"}),
-    ("add?key=k", {"value": POINTS[:2]}),
-    ("add?key=k", {"value": POINTS[:2]}),
+    ("add?key=k", {"value": [{"x": 1.5}] * 2}),
+    ("add?key=k", {"value": [{"x": 1.5}] * 2}),
     ("add?key=k", {"value": POINTS[:1]}),
     ("rarely", {"value": 1}),
 ]
