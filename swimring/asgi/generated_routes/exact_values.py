@@ -24,6 +24,7 @@ from uuid import UUID
 from swimring.codec import ClassType, is_field_info, runs_program_code, write_json
 from swimring.codec.classes.structs import struct_type
 from swimring.codec.values.hints import inner_hints, split
+from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from swimring.service import Endpoint
@@ -48,7 +49,7 @@ def find_exactness_test(hint: object) -> _AreExact | None:
     compiler = _Compiler()
     try:
         are_exact = compiler.compile(hint, ())
-    except _NotPlain:
+    except _NotPlain, ConfigError:  # the codec refuses a class that it leaves to pydantic, as for an InitVar
         return None
     return are_exact if compiler.has_lists_of_objects and not runs_program_code(hint) else None
 

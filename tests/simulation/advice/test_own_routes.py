@@ -7,7 +7,7 @@ import pytest
 import trio
 from fastapi import FastAPI, Header
 
-from swimring import Request, Service, asgi, upgrade
+from swimring import InvalidRequest, Request, Service, asgi, upgrade
 from tests.support.suite.page_programs import program_of
 from tests.support.web.asgi_program import RunningProgram
 
@@ -48,7 +48,12 @@ async def test_the_calls_of_a_route_need_own_names_and_lasting_arguments(cluster
     [one] = await cluster.start(1, app)
     site = RunningProgram(web, {})
     await site.post("/two-cups", idempotency_key="4711")
-    assert (await site.post("/two-cups", idempotency_key="4711")).json == cups
+    if adds_time:
+        with pytest.raises(InvalidRequest, match="with other arguments"):
+            await site.post("/two-cups", idempotency_key="4711")
+    else:
+        assert (await site.post("/two-cups", idempotency_key="4711")).json == cups
+    assert await one.node.call(add, "table", 0.0) == cups + 1
 
 
 @pytest.mark.parametrize(("entrance", "cents"), [("old", 50_000), ("new", 500)])
