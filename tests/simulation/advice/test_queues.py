@@ -45,6 +45,7 @@ def program(provider, monkeypatch):
         if replaces_deliver:
             code = code.partition("@letters.consume")[0]
         module = type(sys)("mails")
+        del module.__spec__  # with None there, Python warns when it formats a traceback
         monkeypatch.setitem(sys.modules, "mails", module)
         exec(compile(code + (code_of(PAGE, *marks) if marks else ""), "mails.py", "exec"), vars(module))
         return module

@@ -21,7 +21,6 @@ def code_of(page, *marks):
 def program_of(page, *marks, **names):
     """Run `code_of` a page as a new module. ``names`` are those that the page leaves to its reader."""
     module = types.ModuleType(f"program_of_{Path(page).stem}")
-    del module.__spec__  # with None there, Python warns when it formats a traceback
     sys.modules[module.__name__] = module
     vars(module).update(names)
     exec(compile(code_of(page, *marks), f"<{page}>", "exec"), vars(module))
