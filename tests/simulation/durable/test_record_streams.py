@@ -58,8 +58,15 @@ async def page(node, chats, url=URL, **headers):
             yield stream
 
 
+async def shown(stream):
+    """Return the next event that does more than set the position."""
+    while (event := await stream.event()).name == "position":
+        pass
+    return event
+
+
 async def events(stream, count):
-    return [await stream.event() for _ in range(count)]
+    return [await shown(stream) for _ in range(count)]
 
 
 def test_a_route_goes_on_behind_the_last_event_id_of_the_header_or_of_the_url():
@@ -69,12 +76,12 @@ def test_a_route_goes_on_behind_the_last_event_id_of_the_header_or_of_the_url():
             first, second = await events(stream, 2)
         assert (first.name, first.data) == ("message", {"id": 1, "value": "a"})
         async with page(node, chats, f"{URL}&after=0&last_event_id={first.id}", last_event_id=second.id) as stream:
-            assert (await stream.event()).data["value"] == "c"
+            assert (await shown(stream)).data["value"] == "c"
         async with page(node, chats, f"{URL}&last_event_id={first.id}") as stream:
-            assert await stream.event() == second
-            await stream.event()
+            assert await shown(stream) == second
+            await shown(stream)
             await node.call(chats.delete, "k")
-            assert (await stream.event()).name == "end"
+            assert (await shown(stream)).name == "end"
 
     simulate(scenario)
 
@@ -92,11 +99,11 @@ def test_a_route_sends_a_reset_and_starts_over_if_the_records_of_the_last_event_
             await say(node, chats, "xyz" if cause == "made again" else "")
         async with page(node, chats, f"{URL}&after=2", last_event_id=last) as stream:
             with trio.fail_after(1):
-                reset = await stream.event()
+                reset = await shown(stream)
             await say(node, chats, "x")
-            assert (reset.name, (await stream.event()).data["id"]) == ("reset", 1)
+            assert (reset.name, (await shown(stream)).data["id"]) == ("reset", 1)
         async with page(node, chats, f"{URL}&after=2", last_event_id=reset.id) as stream:
-            assert (await stream.event()).data["id"] == 1
+            assert (await shown(stream)).data["id"] == 1
 
     simulate(scenario)
 
@@ -109,7 +116,7 @@ def test_a_route_sends_a_reset_before_the_records_if_it_cannot_read_the_last_eve
             async with page(node, chats, url, last_event_id=header) as stream:
                 found = [(one.name, one.data.get("id")) for one in await events(stream, 2)]
                 assert found == [("reset", None), ("message", 1)]
-                assert (await stream.event()).data["id"] == 2
+                assert (await shown(stream)).data["id"] == 2
 
     simulate(scenario)
 
