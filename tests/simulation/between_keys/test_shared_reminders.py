@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, LocalProtocolError, Reminder, Request, Service
-from tests.support.state.between_keys import logged, start
+from tests.support.state.between_keys import start
 
 KINDS = {
     "durable": {"durable": True},
@@ -133,7 +133,7 @@ async def test_it_begins_behind_the_call_that_has_set_it(cluster):
 
 
 @pytest.mark.loses_data_on_purpose
-async def test_it_cannot_write_and_a_lost_change_is_logged(cluster, caplog):
+async def test_it_cannot_write_and_a_lost_change_parks_it(cluster, caplog):
     async def write(request):
         own = request.own
         own.state.append(1)
@@ -144,7 +144,9 @@ async def test_it_cannot_write_and_a_lost_change_is_logged(cluster, caplog):
     outbox = Outbox(takes=0, then=write)
     node = await outbox.begin(cluster, 1)
     assert (await node.call(outbox.show, "a"), outbox.sent) == ([], [1])
-    assert logged(caplog, "shared.changed")
+    assert "has changed own.state, which is a copy" in caplog.text
+    await trio.sleep(60)
+    assert outbox.sent == [1]
 
 
 @each_kind
