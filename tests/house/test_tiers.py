@@ -52,6 +52,7 @@ MAY_WAIT_FOR_A_RELEASE = (
     "tests/dashboard/test_rolled_pages.py",
     "tests/integration/test_bulk_job.py::test_no_call_of_the_job_fails",
     "tests/integration/test_large_room.py::test_a_thousand_guests",
+    "tests/integration/test_leaving_buyers.py",
     "tests/integration/test_new.py::test_an_exploration_decides_each_trial",
     "tests/integration/test_stuck_processes.py::test_by_default_a_blocked_loop",
     "tests/integration/test_stuck_processes.py::test_sigterm_ends_workers_whose_output_is_never_read",

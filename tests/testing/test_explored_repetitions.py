@@ -126,7 +126,6 @@ def lamp(*, expects_count):
     return test
 
 
-@pytest.mark.release
 def test_a_setter_that_counts_its_changes_survives_a_late_retry():
     assert is_quiet(summary_of(lamp(expects_count=False), only="retry"))
 
@@ -137,7 +136,6 @@ def test_such_a_setter_only_warns_if_the_test_expects_its_count():
     assert "fails with" not in summary
 
 
-@pytest.mark.release
 def test_a_write_that_counts_twice_fails_a_test_that_reads_after_each_write():
     async def test(cluster):
         app = Service("jars")
@@ -200,14 +198,12 @@ def test_work_that_a_caller_leaves_half_done_is_not_repaired_by_the_trial():
     assert "half done" in summary
 
 
-@pytest.mark.release
 def test_half_done_work_only_warns_if_the_test_counts_on_each_of_its_calls():
     summary = summary_of(trips(counts_on_each_call=True), 2, only="leave", is_strict=True)
     assert "warns with a caller that leaves and never calls again" in summary
     assert "fails with" not in summary
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("seconds", [600, 86_400])
 def test_a_reminder_may_finish_such_work_much_later(seconds):
     assert is_quiet(summary_of(trips(repairs_after=seconds), 2, only="orphan", is_strict=True))
