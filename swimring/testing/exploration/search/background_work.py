@@ -105,8 +105,12 @@ class OrdersOfWork(SerialOrders):
             self._orders += [pair._replace(first=cause, order=("partner", "first"), gap=gap) for cause in causes[::-1]]
         # A key that both jobs begin with is what they compete for, and its answers show the damage.
         contested = {rival.subject} & {cause.subject for cause in causes}
-        subjects = (script.subjects_of_background_work - contested) | {held.subject}
-        self._of_work = [step for step in self._steps if step.subject in subjects or step is rival]
+        subjects = script.subjects_of_background_work - contested
+        # Work on another key may begin just before the answer of the step that starts it. A later step gets its result.
+        between = {step.subject for step in self._steps if held.number < step.number < rival.number}
+        if held.subject not in contested or between.isdisjoint(subjects):
+            subjects |= {held.subject}
+        self._of_work = [step for step in self._steps if step.subject in subjects or step in (held, rival)]
         """The steps that may answer with the result of a job."""
         held_job = next((job for job in reversed(jobs) if job[0].number <= held.number), [held])
         followers = next(job[1:] for job in jobs if job[0] is rival)
