@@ -372,18 +372,22 @@ async def test_records_have_no_hole_while_the_answer_to_a_save_is_late(cluster, 
     assert not wrong(is_right, bool)
 
 
-async def test_a_page_of_several_queries_is_in_order_while_keys_change(cluster):
+async def test_a_page_of_several_queries_has_the_order_of_one_moment_while_keys_change(cluster):
     node = (await cluster.start(1, app))[0].node
     for key in range(12):
         await node.call(touch, key, key)
 
+    orders = [[str(key) for key in range(12)]]
+
     async def talk():
         for time in count(100):
-            await node.call(touch, time % 12, time)
+            moved = str(time % 12)
+            orders.append([key for key in orders[-1] if key != moved] + [moved])
+            await node.call(touch, moved, time)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(talk)
         pages = [await node.find(chats, order="updated") for _ in range(5)]
         nursery.cancel_scope.cancel()
-    times = [[chat.updated for chat in found.states.values()] for found in pages]
-    assert times == [sorted(of_page) for of_page in times]
+    for found in pages:  # a state may be newer than its place
+        assert [str(key) for key in found.states] in orders
