@@ -23,7 +23,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swimring._internal.error_codes import ErrorCode, with_code
-from swimring.codec import decode, encode
+from swimring.codec import blame_notes, decode, encode
 from swimring.errors import ConfigError, LocalProtocolError, Overloaded, SwimringError
 from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.group_commit.open_state import new_id
@@ -153,7 +153,8 @@ def add(key: Activation, call: StoredReminder, *, among: Reminders) -> StoredRem
         Overloaded: too many edits wait for the storage.
     """
     if len(call.data) > _LARGEST_CALL:
-        raise _too_large(f"a call of {len(call.data)} bytes", f"at most {_LARGEST_CALL}")
+        advice = blame_notes([call.data], excess=len(call.data) - _LARGEST_CALL)
+        raise _too_large(f"a call of {len(call.data)} bytes", f"at most {_LARGEST_CALL}{advice}")
     stub = open_stub(among, call.line)
     if stub is None:
         stub = _stub(call, _Calls(call.id, 0, 0))

@@ -242,7 +242,7 @@ async def test_an_old_node_that_copies_a_model_keeps_the_new_key_of_its_typed_di
         carts = app.own_keys(cart, durable=place != "memory")
         records = carts.records("saved", cart) if place == "record" else None
 
-        @app.on("view", once=place != "memory")
+        @app.on("view", once=place != "memory", cancellable=place != "memory" or None)
         async def view(request: Request, add: dict[str, Any] | None = None) -> str:
             own = carts.of(request)
             held = (records and await records.of(request).get(1)) or own.state
