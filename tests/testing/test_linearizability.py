@@ -203,6 +203,7 @@ async def test_mistakes_with_faults_and_loads_are_named(cluster):
 
     async with cluster.load(action, rate=20) as load:
         await trio.sleep(2)
+    assert load.failed_unexplained  # the mistake is intended
     with pytest.raises(NotDecided, match="has a mistake: AttributeError"):
         load.check_linearizable(CounterModel)
 
