@@ -9,8 +9,6 @@ and raises them in another, as trio-websocket does, can raise a *stray* one, for
 Invariant: in a task that is not cancelled, `trio.Cancelled` is an error like any other.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

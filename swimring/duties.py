@@ -6,15 +6,11 @@ A plain nursery can end in silence. If its scope is cancelled, or a child raises
 scope, it cancels all its tasks, and its block ends as if the work were done. A node would run on without its prober.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import trio
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
 
 
 @asynccontextmanager

@@ -10,8 +10,6 @@ Where any number of tasks wait for the next change of something, `trio_util.Repe
 tasks that wait at that moment, and remembers nothing. What happens only once is a plain `trio.Event`.
 """
 
-from __future__ import annotations
-
 import trio
 
 

@@ -1,7 +1,5 @@
 """The whole stack of a waiting task. Trio's own walk ends at a generator that resumes a coroutine by hand."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import traceback

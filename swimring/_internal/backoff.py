@@ -1,7 +1,5 @@
 """Exponential backoff: the pauses between the attempts at something that keeps failing."""
 
-from __future__ import annotations
-
 
 class Backoff:
     """Pauses that begin with ``first`` seconds, and double up to ``longest``.

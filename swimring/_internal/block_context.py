@@ -4,15 +4,11 @@
 manager, the error says how to write the ``async with``.
 """
 
-from __future__ import annotations
-
 import functools
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, NoReturn, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import TracebackType
+from types import TracebackType
+from typing import Any, NoReturn, cast
 
 
 class BlockContext[T](AbstractAsyncContextManager[T]):

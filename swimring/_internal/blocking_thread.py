@@ -1,7 +1,5 @@
 """Lets a recipe recognise two blocks of one thread, although the blocking client opens each in a task of its own."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

@@ -11,16 +11,11 @@ From its arrival to its answer, a call is in exactly one *phase*, so the seconds
 A call has a `CallTiming` only while an observer has the hook `CALL_TIMED`, or if it runs a reminder.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, TypeAlias, get_args
 
 from .value_class import value_class
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
 
 Phase: TypeAlias = Literal["wait", "middleware", "load", "handler", "commit"]
 

@@ -1,11 +1,7 @@
 """Tasks that a call starts and that serve other calls too, such as a connection or the sender of a queue."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
 
 
 class _TrioNursery(Protocol):

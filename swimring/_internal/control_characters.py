@@ -5,8 +5,6 @@ was shown before, or type for the user, and marks that reverse the order of lett
 is written unchanged.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _LAYOUT: Final = {"\n", "\t"}

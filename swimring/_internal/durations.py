@@ -1,14 +1,12 @@
 """Durations, which users give as seconds or as a `datetime.timedelta`. Inside swimring they are seconds."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from datetime import timedelta
-from typing import Any, SupportsFloat, TypeAlias, overload
+from typing import Any, SupportsFloat, overload
 
 from swimring.errors import ConfigError
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 
 
 @overload
@@ -34,5 +32,5 @@ def to_seconds(duration: Duration | None, setting: str = "duration") -> float | 
 def convert_fields(settings: Any) -> None:
     """Replace each timedelta in the fields of type float of a frozen dataclass by its seconds."""
     for field in fields(settings):
-        if field.type == "float" and isinstance(value := getattr(settings, field.name), timedelta):
+        if field.type is float and isinstance(value := getattr(settings, field.name), timedelta):
             object.__setattr__(settings, field.name, value.total_seconds())

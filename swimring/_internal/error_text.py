@@ -1,7 +1,5 @@
 """The text of an error that the application has made, for logs and failure records."""
 
-from __future__ import annotations
-
 from swimring.errors import is_exit
 
 

@@ -4,8 +4,6 @@ Each storage translates the codes of its database, and marks its `StorageError`.
 the dashboard and ``swimring doctor`` choose their advice. An error without a mark gets general advice.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

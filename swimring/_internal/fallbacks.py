@@ -1,7 +1,5 @@
 """The private names of other libraries that this process has found changed, and what it does without them."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Final

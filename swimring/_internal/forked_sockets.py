@@ -8,8 +8,6 @@ It uses `os.close` and `os.dup2` alone. To close them as the node does would cha
 epoll set, the connection itself (`shutdown`), and the state of a TLS session, which ends with a message to the peer.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final, Protocol

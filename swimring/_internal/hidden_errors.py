@@ -1,14 +1,10 @@
 """Carry errors that no call raises to pytest's summary, or to a simulation. In production, nothing listens."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from swimring._internal.nested_errors import linked_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _listeners: Final[list[Callable[[str, BaseException | None], None]]] = []
 _simulations: Final[list[list[AssertionError]]] = []

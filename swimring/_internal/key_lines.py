@@ -7,8 +7,6 @@ Most keys are their own text. Any other stands in double quotes, with at least o
 ``"\xff\x00"``. So a text with quotes but without an escape, such as ``"ada"``, is an ordinary key.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Lets swimring run under ``PYTHON_LAZY_IMPORTS=all``, which defers each import until its name is used."""
 
-from __future__ import annotations
-
 import sys
 
 

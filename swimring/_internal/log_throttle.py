@@ -1,11 +1,7 @@
 """Keeps a fault that recurs from flooding the log."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
+from collections.abc import Hashable
+from typing import Final
 
 MAX_SUBJECTS: Final = 1024
 

@@ -5,14 +5,10 @@ service that runs in another terminal, and its calls would pass the test's mocks
 service searches, too.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 LOOPBACK_PORTS: Final = range(7979, 7999)
 _OF_TESTS: Final = range(12_000, 26_000, len(LOOPBACK_PORTS))

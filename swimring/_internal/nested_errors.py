@@ -1,11 +1,7 @@
 """Finds the errors inside an error: the members of exception groups, and causes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
+from typing import cast
 
 
 def leaves_of[E: (Exception, BaseException)](error: E | None) -> list[E]:

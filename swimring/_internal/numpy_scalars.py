@@ -1,7 +1,5 @@
 """Numbers of numpy as those of Python, without an import of numpy."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 # By ``dtype.kind`` and not by base class, since numpy counts timedelta64 among its integers.

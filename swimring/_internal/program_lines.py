@@ -1,15 +1,11 @@
 """Finds the line of the program in a stack, most of whose frames are those of swimring, Trio and other libraries."""
 
-from __future__ import annotations
-
 import sys
 import traceback
+from collections.abc import Iterable
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from types import FrameType
+from types import FrameType
+from typing import Final
 
 _FRAMEWORK: Final = ("trio", "outcome", "swimring")
 _APPLICATIONS: Final = ("swimring.cli.demo", "swimring.cli.bench", "swimring.admin.bench")

@@ -1,13 +1,9 @@
 """Finds the spans that a program or its web framework has made with OpenTelemetry, without importing that package."""
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Iterable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from typing import Any, Final
 
 own_span: Final = ContextVar[object]("swimring_own_span", default=None)
 """The last span that swimring has made current. `current_trace` stands for it, and a block may have changed that."""

@@ -9,20 +9,15 @@ without the value:
 A filter on swimring's loggers applies that wording. So pass them an error as it is, never its text.
 """
 
-from __future__ import annotations
-
 import logging
 import re
+from collections.abc import Callable, Container
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.errors import CallError
 
 from .nested_errors import linked_errors
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container
-
 
 _ATTRIBUTE: Final = "_swimring_quotes"
 _LOGGERS: Final = "asgi", "asyncio", "client", "codec", "node", "ownership", "recipes", "rpc", "service", "storage"

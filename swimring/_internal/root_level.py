@@ -1,7 +1,5 @@
 """The setting ``log-level``: the level of the root logger unless the program's own handlers need a lower one."""
 
-from __future__ import annotations
-
 import logging
 
 

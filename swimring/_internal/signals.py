@@ -7,20 +7,14 @@ A forked child inherits the handlers of signals, but not the event loop that the
 so it gets back the handlers that swimring has replaced.
 """
 
-from __future__ import annotations
-
 import _thread
 import math
 import os
 import signal
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-    from types import FrameType
-
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from types import FrameType
+from typing import Any, Final, NamedTuple
 
 ECHO_WITHIN: Final = 1.0
 """Seconds in which a further signal of the same kind is an echo."""

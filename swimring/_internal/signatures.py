@@ -1,13 +1,9 @@
 """Signatures of functions whose annotations may name what exists only for type checkers, as that of a request may."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:

@@ -1,7 +1,5 @@
 """Recognises an async function that a decorator has hidden in a plain one, which looks like no mistake in source."""
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 

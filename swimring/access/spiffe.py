@@ -5,10 +5,10 @@ verified the signature before a certificate comes here. The standard demands exa
 that can sign others.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
+
+lazy from cryptography import x509  # optional: see `require_x509`
 
 from swimring._internal.value_class import value_class
 from swimring.errors import MissingExtra
@@ -41,8 +41,6 @@ def require_x509() -> None:
 
 def read_certified_id(certificate: bytes | None) -> CertifiedId:
     """Return the id of a certificate in DER; None stands for a connection without TLS."""
-    from cryptography import x509  # noqa: PLC0415 - optional: see `require_x509`
-
     if certificate is None:
         return CertifiedId(fault="there is no certificate")
     try:

@@ -1,7 +1,5 @@
 """Echo service, measured by default. ``swimring run swimring.admin.bench:echo`` offers it on any cluster."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swimring.service import Request, Service

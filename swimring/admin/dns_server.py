@@ -4,23 +4,18 @@ This file receives queries over UDP and TCP (RFC 1035, RFC 7766), and `DnsZone` 
 strangers, so only allowed networks get an answer, and the queries and connections in progress are bounded.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from ipaddress import IPv4Network, IPv6Network, ip_address
+from typing import Any, Final
 
 import trio
 
 from swimring.net.platforms import IP_PKTINFO
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-    from ipaddress import IPv4Network, IPv6Network
-
-    from .dns_zone import DnsZone
+lazy from .dns_zone import DnsZone
 
 MOST_AT_ONCE: Final = 128
 """Queries over UDP that wait for an answer, and as many connections. Further ones are dropped; clients ask again."""

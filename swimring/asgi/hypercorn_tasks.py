@@ -8,8 +8,6 @@
 Under another server these functions find nothing, and have no effect.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

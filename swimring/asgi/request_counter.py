@@ -6,25 +6,18 @@ and does not look slow. A program that ends without sending a status counts as 5
 A WebSocket counts with the status of its handshake, and once more with 500 if its route raises later.
 """
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Awaitable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from trio.lowlevel import current_task
+lazy from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from swimring._internal.nested_errors import leaves_of
 from swimring.errors import CallError
-from swimring.observe.web_traffic import CLIENT_LEFT, WEBSOCKET, route_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable, Iterator
-
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
-    from swimring.observe.web_traffic import WebTraffic
+from swimring.observe.web_traffic import CLIENT_LEFT, WEBSOCKET, WebTraffic, route_of
 
 _ACCEPTED: Final = 101
 _FAILED: Final = 500

@@ -1,25 +1,19 @@
 """Prepares a program of Starlette or FastAPI at its start. A mounted program has no start of its own."""
 
-from __future__ import annotations
-
 import sys
+from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from starlette.applications import Starlette
 from starlette.middleware.errors import ServerErrorMiddleware
-from starlette.responses import PlainTextResponse
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Host, Mount, Router
 
 from swimring import errors
 from swimring._internal.error_codes import ErrorCode, code_of
 from swimring._internal.nested_errors import single_error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from starlette.requests import Request
-    from starlette.responses import Response
 
 _ANSWERS: Final = (errors.HandlerFailed, errors.InvalidRequest, errors.InvalidResult, errors.Blocked)
 

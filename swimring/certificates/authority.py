@@ -1,13 +1,20 @@
 """A small certificate authority in a folder, for clusters without cert-manager or SPIRE, and for tests."""
 
-from __future__ import annotations
-
 import os
 import tempfile
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from cryptography import x509  # needs the extra
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives import hashes, serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ec, rsa
+lazy from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes as Key
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from swimring._internal.platforms import Feature, has, locked_file
 from swimring._internal.text_files import expand_home, read_file, read_private_file
@@ -15,12 +22,6 @@ from swimring.access import read_access_file, require_x509
 from swimring.errors import ConfigError
 
 from .settings import TlsSettings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes as Key
 
 AUTHORITY_DAYS: Final = 3653
 CERTIFICATE_DAYS: Final = 90
@@ -98,10 +99,6 @@ def has_authority(folder: Path) -> bool:
 
 
 def _read_authority(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]:
-    from cryptography import x509  # noqa: PLC0415 - needs the extra
-    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric import ec, rsa  # noqa: PLC0415
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key  # noqa: PLC0415
 
     try:
         key = load_pem_private_key(read_private_file(folder / "ca.key", setting=_SETTING), password=None)
@@ -119,8 +116,6 @@ def _read_authority(folder: Path, now: datetime) -> tuple[x509.Certificate, Key]
 
 def _key_id_of(authority: x509.Certificate, key: Key) -> x509.AuthorityKeyIdentifier:
     """Return the id that the authority gives its key (RFC 5280, 4.2.1.2). Not every tool derives it by SHA-1."""
-    from cryptography import x509  # noqa: PLC0415 - needs the extra
-
     with suppress(x509.ExtensionNotFound):
         given = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(given)
@@ -129,11 +124,6 @@ def _key_id_of(authority: x509.Certificate, key: Key) -> x509.AuthorityKeyIdenti
 
 def _issue(folder: Path, name: str, *, days: int, spiffe_id: str = "") -> None:
     """Write a new key and its certificate: with ``spiffe_id`` that of an identity, else that of the authority."""
-    from cryptography import x509  # noqa: PLC0415 - needs the extra
-    from cryptography.hazmat.primitives import hashes, serialization  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
-    from cryptography.x509.oid import ExtendedKeyUsageOID  # noqa: PLC0415
-
     now = datetime.now(UTC)
     is_authority = not spiffe_id
     key = ec.generate_private_key(ec.SECP256R1())

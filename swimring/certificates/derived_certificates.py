@@ -10,31 +10,30 @@ listener has the key.
 because `ssl` cannot choose one after the listener has picked the key.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import ssl
 import sys
 import tempfile
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from cryptography import x509  # optional: the extra `seal`
+lazy from cryptography.hazmat.primitives import serialization  # optional: the extra `seal`
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+lazy from cryptography.hazmat.primitives.serialization import Encoding
 
 from swimring.errors import ConfigError
-from swimring.mux import TLS_MARK
-from swimring.security import key_id, require_seal
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-
-    from swimring.mux import Secret
-    from swimring.security import Keyring
+from swimring.mux import TLS_MARK, Secret
+from swimring.security import Keyring, key_id, require_seal
 
 _DOMAIN: Final = "swimring"
 _P256_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -193,8 +192,6 @@ def _dialling_context(keys: tuple[bytes, ...]) -> ssl.SSLContext:
 
 
 def _listening_context(key: bytes) -> _ListeningContext:
-    from cryptography.hazmat.primitives import serialization  # noqa: PLC0415 - optional: the extra `seal`
-    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
 
     own = ec.generate_private_key(ec.SECP256R1())
     password = ssl.RAND_bytes(32).hex().encode()
@@ -222,12 +219,6 @@ def _scratch_file() -> Iterator[Path]:
 
 def _certificate(key: bytes, holder: EllipticCurvePrivateKey | None = None) -> bytes:
     """Return in PEM the certificate that the authority of ``key`` issues to ``holder``, or to itself."""
-    from cryptography import x509  # noqa: PLC0415 - optional: the extra `seal`
-    from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
-    from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
-    from cryptography.hazmat.primitives.kdf.hkdf import HKDF  # noqa: PLC0415
-    from cryptography.hazmat.primitives.serialization import Encoding  # noqa: PLC0415
-
     # 128 bits more than the order has make the bias of the remainder negligible (FIPS 186-5, A.2.1).
     number = int.from_bytes(HKDF(SHA256(), length=48, salt=None, info=b"swimring tls authority").derive(key))
     authority = ec.derive_private_key(number % (_P256_ORDER - 1) + 1, ec.SECP256R1())

@@ -4,15 +4,11 @@ The TLS streams of Trio and anyio return one record, at most 16 KiB, for each it
 send without waiting. This layer decrypts all records that have arrived, and lets a small call leave at once.
 """
 
-from __future__ import annotations
-
 import ssl
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from .settings import is_end
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _RECORD: Final = 16 * 1024
 """Plain bytes of the largest record. `ssl` allocates all that a read asks for."""

@@ -1,22 +1,18 @@
 """``swimring completion``: print or install the completion script of a shell."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, cast
+from typing import Annotated, Any, Final, Literal, cast
 
-from cyclopts import Parameter
+from cyclopts import App, Parameter
 
 from swimring.admin.options.client_options import AsJson
 from swimring.errors import ConfigError
 
 from .common.output import print_json, print_text
+lazy from .app import app  # `app` lists this command
 
-if TYPE_CHECKING:
-    from cyclopts import App
-
-    Shell = Literal["bash", "zsh", "fish"]
+type Shell = Literal["bash", "zsh", "fish"]
 
 SHELLS: Final = ("bash", "zsh", "fish")
 _WHEN_SOURCED: Final = {"zsh": "\n(( $+functions[compdef] )) && compdef _cyclopts_swimring swimring\n"}
@@ -40,8 +36,6 @@ def completion(
     Raises:
         ConfigError: the shell is not supported, or the script cannot be written.
     """
-    from .app import app  # noqa: PLC0415 - `app` lists this command
-
     name = shell or Path(os.environ.get("SHELL", "")).name
     if name not in SHELLS:
         raise ConfigError("shell", name or None, f"use one of: {', '.join(SHELLS)}")

@@ -4,8 +4,6 @@ People come with the habits of other tools, and type ``swimring serve`` or ``--p
 does not know the word. The tables here map such words to swimring's own.
 """
 
-from __future__ import annotations
-
 import shlex
 from difflib import get_close_matches
 from typing import Final

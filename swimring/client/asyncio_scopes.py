@@ -16,8 +16,6 @@ enters it anew in the task that is about to end the block.
 
 # ruff: noqa: SLF001 - anyio has no public way to move a scope, and only this file uses the private one
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

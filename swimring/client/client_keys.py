@@ -4,18 +4,14 @@ An operator can rotate the secret of a running cluster. A web server should foll
 its file again before each new connection.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
 
 from swimring._internal.text_files import expand_home, read_file
 from swimring.errors import ConfigError
 from swimring.security import Keyring, read_secret_file, secret_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 _log = logging.getLogger("swimring.client")
 

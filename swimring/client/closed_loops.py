@@ -11,17 +11,13 @@ asyncio looks for closed loops. Only the tasks of clients are touched, and never
 
 # ruff: noqa: SLF001 - neither asyncio nor anyio has a public way to drop a pending task
 
-from __future__ import annotations
-
 import asyncio
 import sys
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
 
 _MOST_WAITS: Final = 100
 """How many waits in the clean-up of one task are interrupted. A function of `Mesh.detach` may catch every error."""

@@ -4,23 +4,18 @@ A client outlives its links. If a link has ended, the next call opens a new one 
 decides when, and `connector` does the opening.
 """
 
-from __future__ import annotations
-
+import random
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-    from contextlib import AbstractAsyncContextManager
+from swimring.certificates import Certificates
+from swimring.identity import Address
+from swimring.mux import Limits
 
-    from swimring.certificates import Certificates
-    from swimring.identity import Address
-    from swimring.mux import Limits
-
-    from .call_router import ClientRouter
-    from .connection_pool import ConnectionPool
-    from .topology import Topology
+from .call_router import ClientRouter
+from .connection_pool import ConnectionPool
+from .topology import Topology
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

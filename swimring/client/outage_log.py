@@ -1,7 +1,5 @@
 """The log of a client that reaches no node. Its calls may wait without an error, so the log has to give the reason."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

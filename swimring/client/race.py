@@ -12,15 +12,10 @@ Invariant: a silent attempt delays the others by its head start at most. So a fa
 one is silent.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import anyio
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
 
 HEAD_START: Final = 0.25
 """Seconds between two attempts of the same rank, as RFC 8305 recommends."""

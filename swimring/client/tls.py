@@ -3,21 +3,16 @@
 `TlsRecords` encrypts and decrypts without any I/O, and nodes use the same class. This file moves its bytes.
 """
 
-from __future__ import annotations
-
 import ssl
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
 
 import anyio
 from anyio.abc import ByteStream
 from anyio.streams.tls import TLSAttribute
 
 from swimring.certificates import is_end
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from swimring.certificates.tls_records import TlsRecords
+from swimring.certificates.tls_records import TlsRecords
 
 _ALL: Final = 1024 * 1024
 """More bytes than one read of the transport returns."""

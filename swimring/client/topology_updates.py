@@ -5,17 +5,13 @@ yields all members, in several pieces if they are many, and `read_snapshot` join
 it yields a `TopologyUpdate` for each change. The items come from the network, so each is checked.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.errors import ConfigError, RemoteProtocolError
 from swimring.identity import check_name
 from swimring.swim import Member, records_from_wire
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 _MAX_POINTS: Final = 65_536
 MAX_MEMBERS: Final = 100_000

@@ -4,12 +4,11 @@ Plain host names do not need it: the network resolves them with the system's res
 records contain ports, which a scheduler needs that gives each node its own port.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from importlib import metadata
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import trio
 
@@ -28,8 +27,6 @@ except ModuleNotFoundError as error:
         raise
     raise MissingExtra("dns", "dns") from error
 
-if TYPE_CHECKING:
-    from pathlib import Path
 
 logger = logging.getLogger(__name__)
 

@@ -11,13 +11,12 @@ a request costs a handful of datagrams, however many nodes there are.
 The tag is 8 bytes of SipHash-2-4, keyed by the name of the cluster. It keeps clusters apart, and authenticates nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import logging
+import random
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import siphash24
 import trio
@@ -26,11 +25,7 @@ from swimring.codec import decode, encode
 from swimring.duties import open_duties
 from swimring.errors import ProtocolError, RemoteProtocolError
 from swimring.identity import Address, is_host, is_loopback
-
-if TYPE_CHECKING:
-    import random
-
-    from swimring.net import Datagrams
+from swimring.net import Datagrams
 
 logger = logging.getLogger(__name__)
 

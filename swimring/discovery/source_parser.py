@@ -9,22 +9,18 @@
 | ``multicast``, ``multicast://GROUP:PORT`` | the nodes that answer on this network |
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from pathlib import Path
+from typing import Final
 
 from swimring._internal.text_files import expand_home
 from swimring.errors import ConfigError
 from swimring.identity import Address
 
 from .static import Seeds
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MULTICAST_GROUP: Final = Address("239.192.79.79", 7978)
 """The default group: from the range that RFC 2365 reserves for organisations, on the port below that of nodes."""
@@ -68,7 +64,7 @@ class MulticastGroup:
         return f"multicast://{self.group}"
 
 
-Source: TypeAlias = "Address | SeedFile | SrvName | MulticastGroup | Seeds"
+type Source = Address | SeedFile | SrvName | MulticastGroup | Seeds
 """One source of seed addresses."""
 
 

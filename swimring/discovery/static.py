@@ -4,10 +4,9 @@ Nodes on one machine need no configuration. Each binds the first free loopback p
 tries the others, so they find each other in whatever order they start.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 import trio
 
@@ -15,12 +14,7 @@ from swimring._internal.loopback_ports import LOOPBACK_PORTS, loopback_ports
 from swimring._internal.platforms import PORT_IS_TAKEN
 from swimring.errors import ConfigError
 from swimring.identity import Address
-from swimring.net import ports_to_try
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from swimring.net import Binding, Network
+from swimring.net import Binding, Network, ports_to_try
 
 LOOPBACK: Final = "127.0.0.1"
 

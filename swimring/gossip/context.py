@@ -1,22 +1,17 @@
 """The parts that the tasks of gossip share."""
 
-from __future__ import annotations
-
+import random
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from swimring._internal.value_class import value_class
+from swimring.swim import Profile
+lazy from swimring.net import Network
 
-if TYPE_CHECKING:
-    import random
-
-    from swimring.net import Network
-    from swimring.swim import Profile
-
-    from .broadcasts import Broadcasting
-    from .observed_membership import ObservedMembership
-    from .packet_sender import PacketSender
-    from .pending_probes import PendingProbes
+from .broadcasts import Broadcasting
+from .observed_membership import ObservedMembership
+from .packet_sender import PacketSender
+from .pending_probes import PendingProbes
 
 StartDuty: TypeAlias = Callable[[str, Callable[[], Awaitable[None]]], None]
 """Starts a supervised task of the gossiper, given its name and its function."""
@@ -30,6 +25,6 @@ class Context:
     broadcasting: Broadcasting
     sender: PacketSender
     pending_probes: PendingProbes
-    network: Network
+    network: "(Network)"  # noqa: UP037 - or the class loads it
     profile: Profile
     rng: random.Random

@@ -11,21 +11,16 @@ When this node declares a member dead, that member gets the rumour first, so tha
 member is notified in each round.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-from swimring.swim import Status
+from swimring.swim import Change, Member, Status
 from swimring.wakeup import Wakeup
 
-if TYPE_CHECKING:
-    from swimring.swim import Change, Member
-
-    from .context import Context
+from .context import Context
 
 _EARLY_ROUNDS: Final = 5
 _AMONG: Final = 100

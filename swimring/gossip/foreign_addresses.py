@@ -4,14 +4,10 @@ Each attempt there counts as a stranger's in that cluster. But no address is giv
 An address that is silent, or at which nothing listens, has no pause: a partition has to heal quickly.
 """
 
-from __future__ import annotations
+from collections.abc import Collection
+from typing import Final, NamedTuple
 
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from swimring.identity import Address
+from swimring.identity import Address
 
 LONGEST_PAUSE: Final = 600.0
 """Seconds between two attempts of the whole cluster, on average."""

@@ -10,23 +10,18 @@ A request names the member, and this node takes the address from its own table. 
 third party.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring.duties import open_duties
-from swimring.swim import Nack, Ping, PingRequest, RefusalAnswer, RefusalQuery
+from swimring.identity import NodeId
+from swimring.swim import Member, Nack, Ping, PingRequest, RefusalAnswer, RefusalQuery
+lazy from swimring.net import Network
 
-if TYPE_CHECKING:
-    from swimring.identity import NodeId
-    from swimring.net import Network
-    from swimring.swim import Member
-
-    from .context import Context
-    from .packet_sender import ReceivedPacket
+from .context import Context
+from .packet_sender import ReceivedPacket
 
 _log = logging.getLogger("swimring.gossip")
 _RELAY_LIMIT: Final = 64

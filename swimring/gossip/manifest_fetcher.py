@@ -4,23 +4,18 @@ A member has its own manifests for certain, but the link to it may be broken. So
 and to any other one, and none waits for the one before it. While no manifest is missing, no task runs.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.backoff import Backoff
-from swimring.swim import Status, lacks_manifest, named_manifests
+from swimring.swim import Change, Member, Status, lacks_manifest, named_manifests
 
-if TYPE_CHECKING:
-    from swimring.swim import Change, Member
-
-    from .context import Context, StartDuty
-    from .push_pull import PushPull
+from .context import Context, StartDuty
+from .push_pull import PushPull
 
 _log = logging.getLogger("swimring.gossip")
 _LONGEST_PAUSE: Final = 5.0

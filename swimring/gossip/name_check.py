@@ -11,21 +11,14 @@ joins therefore first looks for its name in the state of a member. If another ad
 node. If two nodes of one name meet later, for example after a partition, the older generation stops.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
 from swimring.errors import NameConflict
-from swimring.swim import Phase, Status, Summary
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from swimring.identity import NodeId
-    from swimring.swim import Member, Membership, Profile
+from swimring.identity import NodeId
+from swimring.swim import Member, Membership, Phase, Profile, Status, Summary
 
 _log = logging.getLogger("swimring.gossip")
 

@@ -19,21 +19,24 @@ A record that calls a member suspect or dead is an *accusation*. The member refu
 itself, with a higher incarnation number.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.value_class import value_class
+from swimring.identity import Address, NodeId
 from swimring.swim import (
     Ack,
     Envelope,
     Gossip,
     KeyMissing,
+    Member,
+    Message,
+    Profile,
     Rumour,
     Status,
     budget_between,
@@ -41,18 +44,12 @@ from swimring.swim import (
     space_for_broadcasts,
     space_for_rumours,
 )
+lazy from swimring.net import Datagrams
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.identity import Address, NodeId
-    from swimring.net import Datagrams
-    from swimring.swim import Member, Message, Profile
-
-    from .broadcasts import Broadcasting
-    from .observed_membership import ObservedMembership
-    from .packet_codec import PacketCodec
-    from .resolver import Resolver
+from .broadcasts import Broadcasting
+from .observed_membership import ObservedMembership
+from .packet_codec import PacketCodec
+from .resolver import Resolver
 
 _log = logging.getLogger("swimring.gossip")
 _HINT_INTERVAL: Final = 1.0

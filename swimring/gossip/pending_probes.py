@@ -11,23 +11,16 @@ The task that probes opens a `PendingProbe` and waits on it. The task that recei
 `PendingProbes.take`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.swim import Ack, Nack, RefusalAnswer
+from swimring.identity import NodeId
+from swimring.swim import Ack, Envelope, Nack, RefusalAnswer
 from swimring.wakeup import Wakeup
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from swimring.identity import NodeId
-    from swimring.swim import Envelope
-
-    from .packet_sender import PacketSender
+from .packet_sender import PacketSender
 
 
 class PendingProbe:

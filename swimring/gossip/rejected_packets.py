@@ -4,22 +4,16 @@
 another node's refusal of this one into an error that tells the operator what to change.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 import trio
 
-from swimring.swim import BytesRefused, Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.identity import Address
-    from swimring.instrument import Instruments
-    from swimring.swim import Message
+from swimring.identity import Address
+from swimring.instrument import Instruments
+from swimring.swim import BytesRefused, Message, Refused
 
 _REMEDIES: Final[Mapping[str, str]] = {
     "key": "it has none of our keys: give this node a key of its cluster, or install ours there (swimring keys add)",

@@ -5,20 +5,17 @@ last result stays valid while a task repeats the look-up. A slow or failing name
 makes no member unreachable that was found before.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import ipaddress
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-if TYPE_CHECKING:
-    from swimring.identity import Address
-    from swimring.net import Datagrams, Network
+from swimring.identity import Address
+lazy from swimring.net import Datagrams, Network
 
 _log = logging.getLogger("swimring.gossip")
 _FOUND_FOR: Final = 60.0

@@ -7,21 +7,15 @@ This code runs in the thread that watches the loop, and the loop may go on at an
 counter of nonces with the loop, and it only reads the loop's tables.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-from swimring.swim import Envelope
+from swimring.identity import Address
+from swimring.security import Sealer
+from swimring.swim import Envelope, Membership, Stalled
 
-if TYPE_CHECKING:
-    from swimring.identity import Address
-    from swimring.security import Sealer
-    from swimring.swim import Membership, Stalled
-
-    from .packet_codec import PacketCodec
-    from .resolver import Resolver
+from .packet_codec import PacketCodec
+from .resolver import Resolver
 
 
 class StallReporter:

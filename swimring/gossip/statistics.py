@@ -1,14 +1,9 @@
 """Statistics of the membership."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.swim import Suspicion
+from swimring.swim import Suspicion
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,22 +4,15 @@ Gossip cannot wait for a slow listener, so each queue is bounded. A listener tha
 snapshot of all members, in place of the events that it has lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from trio_util import RepeatedEvent
 
-from swimring.swim import Resynced
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from swimring.swim import Member, MemberEvent
-
+from swimring.swim import Member, MemberEvent, Resynced
 
 QUEUE_LIMIT: Final = 256
 

@@ -5,25 +5,19 @@ nearer. `Membership` computes the deadlines, and this task waits for them. A tas
 but a cluster of a thousand members that splits in halves has half a million of them.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import trio
 
-from swimring.swim import shortest_suspicion
+from swimring.identity import NodeId
+from swimring.swim import Change, Profile, Suspicion, shortest_suspicion
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.identity import NodeId
-    from swimring.swim import Change, Profile, Suspicion
-
-    from .loop_lag import LoopLag
-    from .observed_membership import ObservedMembership
+from .loop_lag import LoopLag
+from .observed_membership import ObservedMembership
 
 _FEW: Final = 64
 

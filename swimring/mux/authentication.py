@@ -9,21 +9,16 @@ since the proof covers the nonces but not the list of features. So a side that c
 of its nonce (`TLS_MARK`), as TLS 1.3 does against downgrades (RFC 8446, section 4.1.3).
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.value_class import value_class
 from swimring.codec import encode
 
 from .frames import MAGIC, Kind, frame
-from .handshake import TUNNEL, HelloRefused, RefusalCode
-
-if TYPE_CHECKING:
-    from .handshake import Hello
+from .handshake import TUNNEL, Hello, HelloRefused, RefusalCode
 
 NONCE_SIZE: Final = 32
 KEY_ID_SIZE: Final = 4

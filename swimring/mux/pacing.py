@@ -19,21 +19,16 @@ ACK is sent between two slices, not inside them. Inside, it could wait behind th
 has no room. If that happened on both sides at once, both would wait for ever.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from swimring.errors import RemoteProtocolError
 
 from .frames import Kind, frame
 from .limits import MAX_WINDOW
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .session import Session
+from .session import Session
 
 _QUEUE: Final = 0.2
 """Seconds for which bytes may wait in the queues of links. That is well below the 1 s that a probe may take."""

@@ -14,8 +14,6 @@ shrinks. Invariant: a window follows from what the reader has read, so a slow re
 announced in the handshake.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

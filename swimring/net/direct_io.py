@@ -3,19 +3,14 @@
 That is POSIX only: elsewhere a socket is no file descriptor, and the stream does it.
 """
 
-from __future__ import annotations
-
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from swimring._internal.platforms import Feature, has
 
 from .interfaces import SendsNow, VirtualSocket
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 def sender(stream: trio.abc.Stream) -> Callable[[bytes], int] | None:

@@ -4,27 +4,22 @@ A process without a free descriptor cannot accept, and its callers would wait in
 listener keeps a spare descriptor. It closes that for a moment, accepts the connection and resets it at once.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math
 import os
 import socket
 import struct
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import trio
 
 from swimring._internal.backoff import Backoff
 from swimring._internal.forked_sockets import close_in_forked_children
+from swimring.identity import Address
 
 from .interfaces import StreamListener
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.identity import Address
 
 logger = logging.getLogger(__name__)
 

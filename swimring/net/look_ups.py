@@ -4,8 +4,6 @@ A look-up cannot be cancelled. It goes on when its caller has gone, and the next
 While the first name server is down, the resolver takes 5 s or more for each answer, which is longer than callers wait.
 """
 
-from __future__ import annotations
-
 import functools
 import socket
 from typing import Any, Final

@@ -1,15 +1,11 @@
 """The network and host of a simulated process, for a node that the program of that process opens by its lifespan."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .host import Host
-    from .interfaces import Network
+from .host import Host
+from .interfaces import Network
 
 simulated_machine: Final[ContextVar[Callable[[], tuple[Network, Host] | tuple[None, None]]]] = ContextVar(
     "swimring_simulated_machine", default=lambda: (None, None)

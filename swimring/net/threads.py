@@ -4,21 +4,15 @@ Trio's default limiter belongs to the program, whose handlers may fill it for mi
 reach its database and read its files. So each purpose has a limiter of its own, and none waits for another.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import trio
+from outcome import Outcome
 from trio.lowlevel import start_thread_soon  # a simulation replaces this name
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from outcome import Outcome
-
 
 THREADS: Final = 40
 """The threads of one purpose. Further work waits. A thread whose caller has left counts until it ends."""

@@ -3,18 +3,11 @@
 `open_node` also raises the errors of the resources of its services, such as a refused connection to a database.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
-from swimring.net import WrappedNetwork
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.identity import Address
-    from swimring.net import Binding, Network, StreamListener
+from swimring.identity import Address
+from swimring.net import Binding, Network, StreamListener, WrappedNetwork
 
 
 class BindFailures(WrappedNetwork):

@@ -1,14 +1,9 @@
 """Removal of the exception groups that nurseries put around a single error."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from swimring._internal.nested_errors import leaves_of, single_error
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class BlockOutcome:

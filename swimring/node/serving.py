@@ -1,19 +1,13 @@
 """The parts that a node gets after it has joined its cluster."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import trio
 
 from swimring._internal.value_class import value_class
+from swimring.ownership import Ownership
+from swimring.rpc import Loopback, NodeRouter, Pool
 
-if TYPE_CHECKING:
-    import trio
-
-    from swimring.ownership import Ownership
-    from swimring.rpc import Loopback, NodeRouter, Pool
-
-    from .node_storage import NodeStorage
-    from .services.running_services import RunningServices
+from .node_storage import NodeStorage
+from .services.running_services import RunningServices
 
 
 @value_class

@@ -1,9 +1,6 @@
 """Checks a database as a starting node would, for ``swimring config check``."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,10 +12,8 @@ from swimring.storage.location import existing_storage
 
 from .exception_groups import unwrap_single_error
 from .node_storage import check_rows
+from .settings import Settings
 from .watches.field_check import check_stored_fields
-
-if TYPE_CHECKING:
-    from .settings import Settings
 
 
 async def check_storage(settings: Settings) -> str | None:

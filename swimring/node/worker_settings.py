@@ -7,18 +7,13 @@ Workers cannot share a port, a name or a folder. So each has a number, from 1, a
 ``swimring run --workers`` and `swimring.asgi.lifespan` both use these rules.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.discovery import loopback_seeds
 from swimring.errors import ConfigError
 from swimring.identity import Address
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
 
 MAX_WORKERS: Final = 64
 _NUMBERED: Final = {"name": "{}-{}", "unix_socket": "{}-{}", "state": "{}/{}"}

@@ -9,23 +9,19 @@ call it on trial. It leaves the line to the program's handlers, watches their ve
 the last of them has refused it.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable
 from functools import lru_cache
 from itertools import takewhile
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring._internal.fallbacks import note_fallback
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _DEVICES: Final = frozenset({"/dev/stdout", "/dev/stderr", "/dev/fd/1", "/dev/fd/2"})
 _CONSOLE_SINK: Final = re.compile(r"level=(\d+), sink=(?:<stdout>|<stderr>)\)")

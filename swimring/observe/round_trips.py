@@ -3,8 +3,6 @@
 Gossip probes the members anyway, so this sends nothing: it observes those probes, and keeps a moving average.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swimring.instrument import Instrument

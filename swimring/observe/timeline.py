@@ -4,21 +4,16 @@ The time-line is an `Instrument`, so it has every event since the node started. 
 entry and gets those after it. A gap in the numbers shows a slow reader how many entries it missed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from trio_util import RepeatedEvent
 
 from swimring.builtin import describe_status_change
 from swimring.instrument import Instrument
-from swimring.net import SystemHost
-
-if TYPE_CHECKING:
-    from swimring.net import Host
+from swimring.net import Host, SystemHost
 
 MAX_ENTRIES: Final = 1_000
 """Entries that are kept. The oldest entry is dropped first."""

@@ -6,21 +6,17 @@ A request only appends its duration to a list. The lists are added to the histog
 a few searches. So they hold the requests of at most one second.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from bisect import bisect_right
 from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
+
+from trio.lowlevel import Task
 
 from .handler_stats import OTHER, SLOT, SLOTS, bucket_of, end_of_bucket
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from trio.lowlevel import Task
 
 Labels: TypeAlias = tuple[str, str, int]
 """The method, the route and the status."""

@@ -5,15 +5,11 @@ number, ``...`` for any value, fields in braces, or else text. Spaces around nam
 comma, or text that looks like another value, needs the form of a mapping.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _WORDS: Final[dict[str, object]] = {"true": True, "false": False, "null": None, "...": ...}
 _INTEGER: Final = re.compile(r"-?(0|[1-9][0-9]{0,18})")

@@ -7,18 +7,13 @@ Several patterns may match one message, and their `Pattern.specificity` ranks th
 stricter conditions. The *rank* of a condition is the place of its kind in `RANKS`, from a literal down to "any value".
 """
 
-from __future__ import annotations
-
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Mapping
+from typing import Final
 
 from swimring.errors import ConfigError
 
 from . import parser
 from .conditions import RANKS, Condition, Fields, Literal, Typed, conditions_in, fields_for
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MAX_FIELDS: Final = 32
 """Maximum number of fields in a pattern, nested ones included."""

@@ -7,17 +7,13 @@ So each subject needs only one number, the time at which its next call is on sch
 time has passed can be forgotten.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from swimring.identity import Key
+from swimring.identity import Key
 
 MAX_SUBJECTS: Final = 65_536
 """Callers or keys that are ahead of their schedule in one limit. A further one replaces the least ahead."""

@@ -18,8 +18,6 @@ The wait of a departure becomes the patience if both of these hold:
 As in `admission.py`, the ``time`` of a call is a duration: the seconds that it had left when it arrived.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

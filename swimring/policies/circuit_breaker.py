@@ -7,15 +7,11 @@
 Failures of one key never open it, because one bad key must not cut off the others.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import random
 
 from swimring._internal.backoff import Backoff
-
-if TYPE_CHECKING:
-    import random
 
 FIRST_PAUSE: Final = 0.5
 LONGEST_PAUSE: Final = 30.0

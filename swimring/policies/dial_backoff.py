@@ -3,19 +3,14 @@
 Without it, every call to a dead member would dial it again.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import random
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring._internal.value_class import value_class
 from swimring.errors import Unreachable
-
-if TYPE_CHECKING:
-    import random
-
-    from swimring.identity import Address
+from swimring.identity import Address
 
 REFUSAL_LASTS_AFTER: Final = 10.0
 """Seconds of refused credentials after which calls stop waiting. Clocks differ, and new files take time to spread."""

@@ -16,8 +16,6 @@ few others ahead were quick. So the bound holds only while fewer calls bring qui
 Adaptive limits and targets for latency would refuse healthy calls that wait, or would not see such a queue.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

@@ -16,8 +16,6 @@ Invariant: only a wasted slot changes the order, and only for one spell. A waite
 begin another. It may be late only because it was passed over, and the line would then never return to its order.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import Final, NamedTuple

@@ -5,19 +5,12 @@ positions, however many keys there are. `moved_ranges` has those with another ow
 with other replicas, whose copies have to be moved as well.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
 
-from .hashring import CIRCLE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from .hashring import HashRing
+from .hashring import CIRCLE, HashRing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,22 +13,20 @@ is the sender's wall clock. A receiver refuses a box whose counter it has seen, 
 own clock. To *seal* is to encrypt, and to *open* is to check and decrypt.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from swimring._internal.value_class import value_class
 from swimring.errors import GossipRefused, MissingExtra
 
-from .keyring import KEY_ID_SIZE, KEY_SIZE
+from .keyring import KEY_ID_SIZE, KEY_SIZE, Keyring
 from .replay_window import Windows
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-    from .keyring import Keyring
 
 SEALED_MAGIC: Final = 0xD1
 SALT_SIZE: Final = 16
@@ -179,16 +177,12 @@ def require_seal() -> None:
 def _cipher(key: bytes, salt: bytes, cluster: str) -> AESGCM:
     """Return the cipher of one sender."""
     require_seal()
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - optional, see above
-    from cryptography.hazmat.primitives.hashes import SHA256  # noqa: PLC0415
-    from cryptography.hazmat.primitives.kdf.hkdf import HKDF  # noqa: PLC0415
 
     derivation = HKDF(algorithm=SHA256(), length=KEY_SIZE, salt=salt, info=b"swimring-seal" + cluster.encode())
     return AESGCM(derivation.derive(key))
 
 
 def _decrypt(cipher: AESGCM, counter: int, sealed: bytes, associated: bytes) -> bytes:
-    from cryptography.exceptions import InvalidTag  # noqa: PLC0415 - optional, see above
 
     try:
         return cipher.decrypt(_nonce(counter), sealed, associated)

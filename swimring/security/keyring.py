@@ -3,15 +3,11 @@
 A rotation has three steps, each on all nodes before the next: install the new key, use it, remove the old one.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 KEY_SIZE: Final = 32
 KEY_ID_SIZE: Final = 4

@@ -5,8 +5,6 @@ higher number each time. It keeps the highest one, and one bit for each of the 6
 window*, as in IPsec (RFC 4303, section 3.4.3). Anything older is refused.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 WINDOW: Final = 64

@@ -4,20 +4,16 @@ A secret has several keys while it is rotated. The first is the *primary* one, w
 quotes a line, since it may be a key with a typing mistake.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
 
 from swimring._internal.text_files import decode_text_file, read_private_file
 from swimring.errors import ConfigError
 
 from .keyring import KEY_SIZE, Keyring
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 _HOW_TO: Final = f"each line is one key of {KEY_SIZE} bytes in hex or base64, made by: openssl rand -hex 32"
 

@@ -4,13 +4,9 @@ Handlers that use them instead of the standard library run unchanged under `swim
 virtual, the random numbers are seeded and the disk is simulated.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+lazy import random
 
 
 class Machine(Protocol):

@@ -1,10 +1,8 @@
 """What the resources of nodes and those of keys have in common: an *opener* returns the context manager of each."""
 
-from __future__ import annotations
-
 import inspect
-from collections.abc import Callable  # noqa: TC003 - programs may evaluate the annotations
-from contextlib import AbstractAsyncContextManager  # noqa: TC003 - the same
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from swimring._internal.value_class import value_class

@@ -8,23 +8,17 @@ So ``call(price, guest="child")`` runs the special case. Web routes and contract
 here which others may answer in its place. No function of this file runs a predicate of the program.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from swimring.codec import compile_validator
 from swimring.patterns import Order
 from swimring.patterns.conditions import Satisfying
 
+from .handlers.endpoint import BaseEndpoint
 from .parameters import RESERVED
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .handlers.endpoint import BaseEndpoint
-    from .service import Service
+from .service import Service
 
 
 def service_of(endpoint: BaseEndpoint[...]) -> Service | None:

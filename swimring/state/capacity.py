@@ -15,16 +15,11 @@ two keys that send to each other could stop for good:
 So a handler that receives a sent call may fill the reserve, and a state may grow although calls wait.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from .copies import MAX_STATE_BYTES
-from .reminders import EXPIRY, MAX_REMINDERS, MAX_REMINDERS_WITH_RESERVE, for_handlers, size_of_reminders
-
-if TYPE_CHECKING:
-    from .reminders import Reminders
+from .reminders import EXPIRY, MAX_REMINDERS, MAX_REMINDERS_WITH_RESERVE, Reminders, for_handlers, size_of_reminders
 
 MAX_BYTES_WITH_RESERVE: Final = 840 * 1024
 """A state with its reminders and sent calls, of which each counts `WIRE_BYTES` more."""

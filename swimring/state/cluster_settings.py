@@ -5,19 +5,15 @@ value, or a node that missed the change would bring the old one back. On the wir
 ``[time, origin, value, end]``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from swimring._internal.value_class import value_class
 from swimring.codec import encode
 from swimring.errors import ConfigError, RemoteProtocolError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SettingValue: TypeAlias = str | int | float
 MAX_SETTINGS_BYTES: Final = 16 * 1024

@@ -14,20 +14,13 @@ less than a second. In that table, their fences would push out those that new ow
 of copies that move in bulk are kept here. They are *packed*: bytes that compare as the fences do.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Collection
+from typing import Final
 
 from swimring.identity import Fence
 
-from .copies import NO_FENCE
-from .packed_copies import pack_fence, unpack_fence
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from .copies import StateKey
-    from .packed_copies import PackedCopies
+from .copies import NO_FENCE, StateKey
+from .packed_copies import PackedCopies, pack_fence, unpack_fence
 
 GENERATION: Final = 65_536
 """The fences of at least so many of the last dropped copies are remembered, and of at most about twice as many."""

@@ -5,15 +5,10 @@ A deleted key leaves a tombstone. Without it, an older copy on another node woul
 copies.
 """
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from .copies import StateCopy, StateKey
-    from .replica_store import ReplicaStore
+from .copies import StateCopy, StateKey
+from .replica_store import ReplicaStore
 
 
 class Tombstones:

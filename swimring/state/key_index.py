@@ -13,20 +13,14 @@ So the index also remembers the copies that were dropped, and counts them. The l
 at the start of a page. A node then also reports all that it has dropped since that cursor.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from swimring.errors import RemoteProtocolError
 
-from .copies import Version, read_version, version_to_wire
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from .copies import StateCopy
+from .copies import StateCopy, Version, read_version, version_to_wire
 
 MAX_DROPPED: Final = 65_536
 """Dropped copies that an index remembers. A page with an older cursor begins again."""

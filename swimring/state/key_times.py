@@ -1,13 +1,9 @@
 """A priority queue of keys, each with one time that can change: a binary heap with lazy deletion."""
 
-from __future__ import annotations
-
 import heapq
 import math
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from .copies import StateKey
+from .copies import StateKey
 
 
 class KeyTimes:

@@ -9,21 +9,15 @@ So a save keeps it, and the key's deletion or expiry drops it. Only this module 
 reminders are those of the program.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
 from swimring.errors import ConfigError, RemoteProtocolError
 
-from .reminders import OF_OUTBOX, StoredReminder
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from .reminders import Reminders
+from .reminders import OF_OUTBOX, Reminders, StoredReminder
 
 _NAME: Final = "swimring.records"
 

@@ -11,22 +11,17 @@ Each copy of a state carries the fence of its owner. There are three requests:
 Before these rules apply, the caller refuses a claim of a node that is not the owner by this node's ring.
 """
 
-from __future__ import annotations
-
 import enum
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
+from swimring.identity import Fence
+
+from .copies import Precedence, StateCopy, StateKey, Version
 from .copy_memory import RESCUE_SHARE
 from .reminders import next_reminder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.identity import Fence
-
-    from .copies import Precedence, StateCopy, StateKey, Version
-    from .replica_store import PutResult, ReplicaStore
+from .replica_store import PutResult, ReplicaStore
 
 CLOSE: Final = 0
 """The fence number of a claim that only asks for closing, without a promise."""

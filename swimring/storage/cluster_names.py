@@ -7,23 +7,17 @@ But two programs may share a database and a service: ``[shop, mail]`` beside ``[
 even if only the shop has sent mail yet. So a node leaves a *note* for each durable service that it has served.
 """
 
-from __future__ import annotations
-
+from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError, StorageError
 from swimring.identity import Fence
 
 from .builtin import NO_SERVICE, BuiltinStorage
-from .interface import Existing, Save
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from .interface import Storage
+from .interface import Existing, Save, Storage
 
 DEFAULT_FOLDER: Final = ".swimring"
 _NOTE: Final = b"ran "

@@ -21,18 +21,12 @@ A `Span` is a range of places, with a limit on the items. `Existing` selects the
 nor expired, and `Ended` those that have been deleted or unused for so long that they can be removed.
 """
 
-from __future__ import annotations
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
+from swimring.state import RecordEdit, Span, StateKey
 
-from .interface import Storage
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
-
-    from swimring.state import RecordEdit, Span, StateKey
-
-    from .interface import Ended, Existing
+from .interface import Ended, Existing, Storage
 
 PORTION_BYTES: Final = 256 * 1024
 """A portion for a caller ends with the item that reaches this sum. So with the largest state, it fits a message."""

@@ -4,15 +4,11 @@ A queue cannot take the deadline from the cancel scopes, which include the node'
 it see every time-out that it has caused: the rows of records may come in time, but too late for the check after them.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _WAY_BACK: Final = 0.25
 """Seconds before its deadline at which a call that waits for a failed storage ends; at most a tenth of its time."""

@@ -4,8 +4,6 @@ A node whose probes fail without a nack from the relays, or that has to refute a
 It then probes less often and waits longer, so that its own slowness does not get healthy members suspected.
 """
 
-from __future__ import annotations
-
 
 class Awareness:
     """A score from 0 (healthy) to a limit. Probe interval and ping timeout are multiplied by the score + 1."""

@@ -5,21 +5,14 @@ keys. The cluster has formed for this node as soon as it sees N members that wil
 member that owns keys already. Two groups that have not met cannot both form while N is more than half of all nodes.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
 
 from .manifests.large_metadata import lacks_manifest
-from .member import Metadata, Status
+from .member import Member, Metadata, Status
 from .service_tags import GATHERING_TAG
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from .member import Member
 
 
 def while_gathering(metadata: Metadata, *, expect: int) -> Metadata:

@@ -5,8 +5,6 @@ a *Lamport time*: a counter that is higher than that of each broadcast which its
 value, its limits and its wire form. `broadcast_queue` decides what to pass on.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from typing import Any, Final

@@ -7,8 +7,6 @@ The sizes of metadata and frames, and the number of members, are no fields of a 
 read what any other writes.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from dataclasses import dataclass, fields
@@ -135,9 +133,9 @@ class Profile:
         convert_fields(self)
         for field in fields(self):
             value = getattr(self, field.name)
-            if field.type == "float" and not (0 < value < math.inf):
+            if field.type is float and not (0 < value < math.inf):
                 raise ConfigError(f"profile.{field.name}", value, "a duration or factor is positive and finite")
-            if field.type in ("int", "int | None") and value is not None and value < 0:
+            if field.type in (int, int | None) and value is not None and value < 0:
                 raise ConfigError(f"profile.{field.name}", value, "a count is not negative")
         if self.probe_timeout >= self.probe_interval:
             raise ConfigError("profile.probe_timeout", self.probe_timeout, "it is shorter than probe_interval")

@@ -8,21 +8,15 @@ order, and a changed record costs a subtraction and an addition. Records of dead
 since each node forgets them at a different time.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from swimring._internal.backoff import Backoff
 from swimring._internal.value_class import value_class
 from swimring.errors import RemoteProtocolError
 
-from .member import CHECKSUM_LIMIT, Summary, name_from
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from .config import Profile
-    from .member import Member
+from .config import Profile
+from .member import CHECKSUM_LIMIT, Member, Summary, name_from
 
 QUIET_ROUNDS: Final = 2
 _ROUNDS_WITHOUT_NEWS: Final = 5

@@ -5,19 +5,13 @@ member can refute at once. Then come the rumours sent least often; of those, the
 newest. A rumour leaves the queue when it has been in as many packets as the limit says.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
+from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
-from .member import Status
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from .member import Member, Rumour
+from .member import Member, Rumour, Status
 
 
 @dataclass(slots=True, eq=False)

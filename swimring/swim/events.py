@@ -4,17 +4,12 @@ The events of one member come in this order: joined, then any of updated, suspec
 then joined again. A member that left and was first taken for dead is reported as failed and later as left.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-from .member import Status
+from swimring.identity import Address
 
-if TYPE_CHECKING:
-    from swimring.identity import Address
-
-    from .member import Member
+from .member import Member, Status
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,16 +6,11 @@ circle (`neighbours`, `successors`). That circle has nothing to do with the hash
 names beside the dictionary makes both cheap.
 """
 
-from __future__ import annotations
-
 from bisect import bisect, insort
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+lazy import random
 
 from .member import Member, Status
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
 
 
 class MemberTable(dict[str, Member]):

@@ -4,8 +4,6 @@ A member's metadata travels in datagrams, and has at most 512 bytes. So it has o
 wants them fetches them from that member by a call, and sees by the hash when they have changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,18 +4,14 @@ If an operator starts two nodes with the same name, each keeps announcing its ow
 the conflict. The operator needs to hear of it at once, but not a hundred times a second.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.log_throttle import LogThrottle
 
 from .events import NameConflicted
-
-if TYPE_CHECKING:
-    from .member import Member
+from .member import Member
 
 _CONFLICT_INTERVAL: Final = 60.0
 _CONFLICT_ADDRESSES: Final = 4

@@ -9,21 +9,17 @@ probed at least once in 2n - 1 rounds, and no two nodes probe in the same order.
 from this node come first.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
+from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import random
 
 from swimring._internal.value_class import value_class
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterable
-
-    from .config import Profile
-    from .membership import Membership
+from .config import Profile
+from .membership import Membership
 
 _REMEMBERED_ROUND_TRIPS: Final = 100
 _TRUSTED_ROUND_TRIPS: Final = 10

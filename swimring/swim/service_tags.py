@@ -5,18 +5,14 @@ its calls. One that the member does not offer is *withdrawn*. A service in the t
 member, which still hands off the states of its keys.
 """
 
-from __future__ import annotations
-
 import functools
 from bisect import bisect_left
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 from swimring.identity import is_name
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from .member import Metadata
+from .member import Metadata
 
 UNWELL_TAG: Final = "swimring.unwell"
 HANDOFF_TAG: Final = "swimring.handover"

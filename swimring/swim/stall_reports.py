@@ -13,20 +13,14 @@ Invariant: a report counts only while its sender is dead and keeps repeating it.
 paused process accuses no call, and the refusal ends when the blocked nodes go on or are killed.
 """
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-from .member import Status
+from swimring.identity import Key, NodeId
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.identity import Key, NodeId
-
-    from .member import Member
-    from .messages import Stalled
+from .member import Member, Status
+from .messages import Stalled
 
 STALL_REPORT_INTERVAL: Final = 2.0
 REPORT_LASTS: Final = 10.0

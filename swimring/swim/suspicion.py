@@ -4,15 +4,12 @@ The time falls with each independent accuser: from the longest without any confi
 expected ones. The first accuser does not count as a confirmation. The timers are in swimring.gossip.suspicion_timers.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from swimring.identity import NodeId
+from swimring.identity import NodeId
 
-    from .config import Profile
+from .config import Profile
 
 
 def shortest_suspicion(profile: Profile, members: int) -> float:

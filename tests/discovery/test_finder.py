@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import functools
 import socket
+import subprocess
 import sys
 from typing import TYPE_CHECKING, ParamSpec
 
 import pytest
 import trio
 
-from swimring.discovery import Finder, Seeds, SrvName, StaticSeeds, open_finder
-from swimring.errors import MissingExtra
+from swimring.discovery import Finder, Seeds, StaticSeeds
 from swimring.identity import Address
-from swimring.net import SocketNetwork, SystemHost
+from swimring.net import SocketNetwork
 from swimring.testing import SimulatedNetwork, open_simulated_network, run_simulation
 from tests.support.simulation.awkward_outcomes import OUTCOMES
 
@@ -151,16 +151,20 @@ def test_the_first_1024_addresses_of_a_source_count() -> None:
     simulated(scenario)()
 
 
-async def test_srv_records_without_the_extra_name_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name == "dns" or name.startswith("dns.")]:
-        monkeypatch.delitem(sys.modules, name)
-    monkeypatch.delitem(sys.modules, "swimring.discovery.dns", raising=False)
-    monkeypatch.setitem(sys.modules, "dns", None)
-    with pytest.raises(MissingExtra, match=r"pip install '/path/to/swimring\[dns\]'"):
-        async with open_finder(
-            [SrvName("x.example")], network=SocketNetwork(), host=SystemHost(), cluster="c", bound=A, advertised=A
-        ):
-            pass
+@pytest.mark.slow
+def test_srv_records_without_the_extra_name_the_command_that_installs_it() -> None:
+    program = """
+import sys
+sys.modules["dns"] = None
+import swimring, trio
+async def main():
+    async with swimring.open_node(cluster="c", listen="127.0.0.1:0", join=["dns+srv://x.example"]):
+        pass
+trio.run(main)
+"""  # in a new process, since a lazy name stays bound once it is used
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "MissingExtra" in done.stderr
+    assert "pip install '/path/to/swimring[dns]'" in done.stderr
 
 
 def test_the_log_names_a_seed_that_is_no_address_and_the_error_inside_a_group(caplog) -> None:

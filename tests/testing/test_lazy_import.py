@@ -7,6 +7,7 @@ import sys
 import pytest
 
 import swimring.testing
+from swimring.testing import public_names
 from tests.support.suite.pytest_process import ENVIRONMENT, run_pytest
 
 pytestmark = pytest.mark.slow
@@ -36,7 +37,7 @@ trio.run(main)
 
 
 def test_each_public_name_has_a_module():
-    homes = [name for names in swimring.testing._HOMES.values() for name in names]
+    homes = [name for name in vars(public_names) if not name.startswith("_")]
     assert sorted(homes) == sorted(swimring.testing.__all__)
     assert {*homes} <= {*dir(swimring.testing)}
     with pytest.raises(AttributeError, match="no attribute 'Clutser'"):

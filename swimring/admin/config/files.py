@@ -1,16 +1,12 @@
 """Find and read the settings file: ``swimring.toml``, or the table ``[tool.swimring]`` of a ``pyproject.toml``."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from swimring._internal.text_files import read_toml
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 NAME: Final = "swimring.toml"
 _PROJECT: Final = "pyproject.toml"

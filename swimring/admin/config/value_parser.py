@@ -1,14 +1,10 @@
 """Parse the text of a value. Options, variables and the settings file take the same spellings."""
 
-from __future__ import annotations
-
+from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 AUTO: Final = "auto"
 OFF: Final = "off"

@@ -1,7 +1,5 @@
 """Static files of the dashboard. The page loads nothing from other hosts."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 from typing import Final

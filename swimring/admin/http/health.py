@@ -13,22 +13,15 @@ soon as it serves. A failing health check alone has none either, or one broken d
 load balancer.
 """
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from swimring.instrument import Instrument
+from swimring.node import ServiceHealth
 from swimring.policies import OfferStatus
-from swimring.swim import FULL_SHARE, Phase
+from swimring.swim import FULL_SHARE, Phase, ServingState
 
 from .http_types import HttpResponse, json_response
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from swimring.node import ServiceHealth
-    from swimring.swim import ServingState
 
 
 class Stage(enum.Enum):

@@ -1,7 +1,5 @@
 """HTTP request, response and server-sent event."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace

@@ -4,16 +4,11 @@ The admin port has no login. So that takes ``--admin-inspect`` and the admin tok
 The token comes only in the header ``Authorization``, since proxies and browsers keep URLs. The right allows no order.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from .actions import CHALLENGE, has_token
-from .http_types import error_response
-
-if TYPE_CHECKING:
-    from .http_types import HttpRequest, HttpResponse
+from .http_types import HttpRequest, HttpResponse, error_response
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

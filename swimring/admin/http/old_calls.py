@@ -8,10 +8,10 @@ end of their queue, so that successive reports also find a hung call behind a th
 requests without a status form one more such queue.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
 import trio
 
@@ -19,17 +19,11 @@ from swimring._internal.await_frames import await_frames, is_long_wait
 from swimring._internal.program_lines import innermost_line
 from swimring.admin.inspection.node_reports import OldCallsRow, OldRequestRow
 from swimring.observe.handler_stats import MAX_HANDLERS
-from swimring.observe.web_traffic import method_label, route_of
+from swimring.observe.web_traffic import WebTraffic, method_label, route_of
+from swimring.rpc import IncomingCall
+from swimring.rpc.workers.waiting_calls import HandlerName, WaitingCalls
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import FrameType
-
-    from swimring.observe.web_traffic import WebTraffic
-    from swimring.rpc import IncomingCall
-    from swimring.rpc.workers.waiting_calls import HandlerName, WaitingCalls
-
-    from .traffic_rows import TrafficRows
+from .traffic_rows import TrafficRows
 
 OLD: Final = 30.0
 MOST_EXAMINED: Final = 50

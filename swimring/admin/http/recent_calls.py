@@ -8,22 +8,21 @@ Most calls are neither faults nor among the slowest, and cost one comparison. Th
 so they are a part of the report of their own, which the access file closes to other teams.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
 
 import trio
 
-from swimring._internal.call_timing import Phase
+from swimring._internal.call_timing import Phase, TimedCall
 from swimring._internal.commands import is_own_call
 from swimring._internal.key_lines import key_to_json
 from swimring._internal.program_lines import line_of_error, sendable
 from swimring.admin.inspection.node_reports import CauseRow, DelayRow, FailingRow
-from swimring.identity import key_bytes
+from swimring.identity import Key, key_bytes
 from swimring.instrument import Instrument
 from swimring.node import wiring_of
 from swimring.observe.handler_stats import MAX_HANDLERS, SLOT, SLOTS
@@ -32,15 +31,8 @@ from swimring.service import REMINDER_COMMAND
 from swimring.tracing import Trace
 
 from .findings.own_errors import LONG_WAIT, cause_of
+from .traffic_rows import TrafficRows
 from .workflow_report import FAILED_WITHIN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring._internal.call_timing import TimedCall
-    from swimring.identity import Key
-
-    from .traffic_rows import TrafficRows
 
 RECENT_CALLS: Final = "swimring.recent_calls"
 """The part of a node's report with the two lists of one handler."""

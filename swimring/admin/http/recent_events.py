@@ -2,8 +2,6 @@
 
 # ruff: noqa: ARG002 - the hooks have the parameters of `Instrument`
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,11 +1,10 @@
 """Adds to a node's report what the observers of its admin port have counted, for the dashboards of all nodes."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -25,25 +24,18 @@ from swimring.admin.inspection.node_reports import (
     Web,
 )
 from swimring.net.listener import has_lacked_descriptors
-from swimring.node import wiring_of
+from swimring.node import Node, wiring_of
 from swimring.node.watches.loop_watch import BLOCKED, blocking_handler
+from swimring.observe import Traffic, Trips
+from swimring.observe.web_traffic import WebTraffic
 from swimring.ring import CIRCLE
 
 from .old_calls import find_old_calls, find_old_requests
-from .recent_calls import MINUTE, RECENT_CALLS
+from .recent_calls import MINUTE, RECENT_CALLS, RecentCalls
+from .recent_events import RecentEvents
 from .report_sums import MOST_LOAD_ROWS, SERVER_ERROR
+from .traffic_rows import TrafficRows
 from .workflow_report import FAILED_RUNS, report_failed_runs
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from swimring.node import Node
-    from swimring.observe import Traffic, Trips
-    from swimring.observe.web_traffic import WebTraffic
-
-    from .recent_calls import RecentCalls
-    from .recent_events import RecentEvents
-    from .traffic_rows import TrafficRows
 
 MOST_HANDLERS: Final = 50
 """Handlers in the report of one node: those that fail, and then the busiest."""

@@ -1,17 +1,13 @@
 """Reads workflow runs and their steps a page at a time. Import it late: most nodes need no recipe."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.admin.inspection.documents import run_document
+from swimring.node import Node
 from swimring.recipes import Workflows
 from swimring.recipes.workflows.execution.runner import Runner
 from swimring.recipes.workflows.run_state import STATUSES
-
-if TYPE_CHECKING:
-    from swimring.node import Node
 
 MOST_STEPS: Final = 200
 """Steps from which a page of one run is full."""

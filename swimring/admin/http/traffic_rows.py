@@ -5,20 +5,16 @@ from the node to itself, and would count twice. And all jobs of a `Schedule` run
 a row for each job.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from swimring.identity import Key
+from swimring.node import Node
 from swimring.observe import Traffic
 from swimring.observe.handler_stats import SLOTS
 from swimring.service import REMINDER_COMMAND, Endpoint
-
-if TYPE_CHECKING:
-    from swimring.identity import Key
-    from swimring.node import Node
-    from swimring.recipes import Schedule
+lazy from swimring.recipes import Schedule  # a program without recipes does not load them
 
 JOB: Final = "job "
 """The beginning of the command in the row of a job."""
@@ -87,7 +83,6 @@ class TrafficRows(Traffic):
         return None
 
     def _schedule(self, ns: str) -> Schedule | None:
-        from swimring.recipes import Schedule  # noqa: PLC0415 - a program without recipes does not load them
 
         service = None if self.node is None else self.node.service(ns)
         return service if isinstance(service, Schedule) else None

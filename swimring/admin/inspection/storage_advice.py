@@ -1,7 +1,5 @@
 """The meaning and the remedy of each reason for which a database fails."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swimring._internal.failure_codes import FailureCode

@@ -5,21 +5,16 @@ steps. It asks all nodes for the work in their memory. Then it asks the nodes th
 rows in the database, since a durable key is in no node's memory while it moves. `StoredWork` joins the answers.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.key_lines import shell_words, to_key, unquote
 
 from .doctor_checks import BAD, WARN, Finding
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
-
-    from .node_reports import FailingWork, LineRow, Queue, ReminderRow, Report
+from .node_reports import FailingWork, LineRow, Queue, ReminderRow, Report
 
 LONG_WAIT: Final = 60.0
 """Seconds after which a sent call that fails is a fault, and a waiting call or a running consumer is named."""

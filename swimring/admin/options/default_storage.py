@@ -1,17 +1,11 @@
 """The storage of a node whose settings name none."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from swimring.identity import Address, is_loopback
 from swimring.storage.cluster_names import default_location, read_default_files
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from swimring.node import NodeSettings
-    from swimring.service import Service
+lazy from swimring.node import NodeSettings
+lazy from swimring.service import Service
 
 
 def with_default_storage(settings: NodeSettings, services: Sequence[Service]) -> NodeSettings:

@@ -14,36 +14,29 @@ Three tasks serve a connection. Each runs until it has an `_Ending`, and `_Race`
 The close of a client arrives behind its messages. Without the buffer, a handler that is slow to read would hide it.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import anyio
+from anyio.abc import TaskGroup
 from fastapi import WebSocket, WebSocketDisconnect, status
 from fastapi.websockets import WebSocketState
 from pydantic import TypeAdapter, ValidationError
 
 from swimring.asgi.program_state import WEBSOCKET_MAX_SIZE, in_trace, mesh
 from swimring.errors import InvalidRequest, LocalProtocolError
+from swimring.identity import Key
+from swimring.service import ChannelCall, ChannelEndpoint
 
 from .failed_calls import fail_dependencies
 from .handler_fields import HandlerFields, parameter
 from .heavy_input import HeavyObject, convert, parse
 from .json_types import FirstMistakes, JsonType
+from .operation import Operation
 from .problems import CallProblem, describe, invalid, is_owner_lost, mistakes
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping
-
-    from anyio.abc import TaskGroup
-
-    from swimring.identity import Key
-    from swimring.service import ChannelCall, ChannelEndpoint
-
-    from .operation import Operation
 
 MAX_MESSAGE: Final = 1024 * 1024
 """Characters of a message of the client, unless ``--websocket-max-size`` allows more."""

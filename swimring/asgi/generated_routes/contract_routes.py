@@ -9,19 +9,13 @@ disadvantages, and each has a function here:
   reaching a web client.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring.codec import RESULT, all_classes_in, compile_validator, lacks_serializer, read_input_mark
 from swimring.errors import ConfigError
-from swimring.service import CONTRACTS, for_web, outputs_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from swimring.service import BaseEndpoint
+from swimring.service import CONTRACTS, BaseEndpoint, for_web, outputs_of
 
 
 def for_route(endpoint: BaseEndpoint[...], given: Collection[str]) -> BaseEndpoint[...]:

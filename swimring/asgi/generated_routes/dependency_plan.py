@@ -7,11 +7,14 @@ Invariant: a route has a plan only if this module knows every part of every depe
 the login, is never left out. With anything unknown, also from a later FastAPI, there is no plan, and FastAPI runs them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+lazy from fastapi import Request
+lazy from fastapi.routing import APIRoute
+lazy from starlette.types import Scope
 
 from swimring._internal.fallbacks import note_fallback
 
@@ -22,12 +25,6 @@ try:
 except ImportError:  # the function is not public
     _CAN_READ_FIELDS = False
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from fastapi import Request
-    from fastapi.routing import APIRoute
-    from starlette.types import Scope
 
 _SOURCES: Final = {"path_params": "path_params", "header_params": "headers", "cookie_params": "cookies"}
 """For each list of fields in FastAPI's ``Dependant``, the attribute of a request that has their values."""

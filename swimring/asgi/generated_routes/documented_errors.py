@@ -8,19 +8,14 @@ Client generators such as openapi-python-client read only the first media type o
 its schema. So ``application/json`` comes first, and allows each form that the status can have.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any, Final, Union
+from typing import Any, Final, Union
 
-from swimring.codec import Schemas
+from swimring.codec import JsonSchema, Schemas
+from swimring.service import BaseEndpoint
 
 from .json_types import documented_as
 from .problems import MEDIA_TYPE, CallProblem, Refusal, status_of_declared
-
-if TYPE_CHECKING:
-    from swimring.codec import JsonSchema
-    from swimring.service import BaseEndpoint
 
 _OF_CALLS: Final = {
     400: "The request is wrong, or the handler raised `ValueError`.",

@@ -9,8 +9,6 @@ Invariant: an exact value of a plain type is what a load and a dump would make o
 any other value takes the normal way. The test examines all objects of one class together, field by field, in C.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -18,16 +16,14 @@ from decimal import Decimal
 from enum import Enum, Flag
 from itertools import chain
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_origin
+from typing import Any, Final, Literal, Union, get_origin
 from uuid import UUID
 
 from swimring.codec import ClassType, is_field_info, runs_program_code, write_json
 from swimring.codec.classes.structs import struct_type
 from swimring.codec.values.hints import inner_hints, split
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from swimring.service import Endpoint
+lazy from swimring.service import Endpoint
 
 type _AreExact = Callable[[Sequence[Any]], bool]
 

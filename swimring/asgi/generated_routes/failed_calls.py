@@ -5,14 +5,8 @@ error, it would lose the dependencies' background tasks, and a handler of the pr
 document. So the route ends the dependencies early, with an `HTTPException`, and then answers as usual.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from fastapi import HTTPException
-
-if TYPE_CHECKING:
-    from starlette.types import Scope
+from starlette.types import Scope
 
 
 async def fail_dependencies(scope: Scope, status: int) -> None:

@@ -8,19 +8,14 @@ Input counts as heavy if it was slow to parse, since each later stage takes seve
 not heavy. Nor is any input in a simulation, whose clock stands still while code runs.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 from anyio.lowlevel import RunVar
 
 from swimring.codec import read_json
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _LARGE: Final = 64 * 1024
 """The length up to which a text is never heavy."""

@@ -3,9 +3,7 @@
 Only pydantic runs serializers. So pydantic writes each answer that has one, and a route is refused if it cannot.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter
 
@@ -13,10 +11,7 @@ from swimring.codec import struct_type
 from swimring.codec.classes.web_answers import is_excluded, refuse_shown
 from swimring.codec.schemas.contract_marks import has_any_serializer
 from swimring.errors import ConfigError
-from swimring.service import argument_hints
-
-if TYPE_CHECKING:
-    from swimring.service import BaseEndpoint
+from swimring.service import BaseEndpoint, argument_hints
 
 
 def masking_adapter(hint: Any) -> TypeAdapter[Any] | None:

@@ -1,19 +1,14 @@
 """The method, the path and the status of a handler's route, which OpenAPI calls an *operation*."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
 from starlette.convertors import CONVERTOR_TYPES
 from starlette.routing import PARAM_REGEX
 
 from swimring.errors import ConfigError
-from swimring.service import Endpoint
-
-if TYPE_CHECKING:
-    from swimring.service import BaseEndpoint
+from swimring.service import BaseEndpoint, Endpoint
 
 BODY_METHODS: Final = frozenset({"POST", "PUT", "PATCH"})
 EMPTY_STATUSES: Final = frozenset({204, 205, 304})

@@ -4,8 +4,6 @@ Of ``?key=bob&key=ada``, Starlette's ``query_params["key"]`` is only the last va
 The request of a generated route answers both with a 422. A copy of the whole query, as for a log, gets the list.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any, Final
 

@@ -17,23 +17,17 @@ middleware around the handler, which may treat callers differently. The key can 
 shared call then ends, and each page makes its own call again.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from swimring.calls import NOTHING_COMMITTED
+from swimring.calls import NOTHING_COMMITTED, FollowedStream, ItemVersion
 from swimring.codec import encode
+from swimring.identity import Key
 from swimring.tracing import use_trace
+lazy from swimring.service import StreamingEndpoint, TypedCaller
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
-
-    from swimring.calls import FollowedStream, ItemVersion
-    from swimring.identity import Key
-    from swimring.service import StreamingEndpoint, TypedCaller
-
-    Write = Callable[[bytes], Awaitable[None]]
+type Write = Callable[[bytes], Awaitable[None]]
 
 
 class SharedStreams:

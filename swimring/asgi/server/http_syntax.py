@@ -8,15 +8,11 @@ offers an upgrade. So it gets one whole head at a time, and a chunked body in a 
 fixed list of methods, so it gets each request as a GET: no method changes where a request ends (section 6).
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import httptools
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MAX_HEAD: Final = 64 * 1024
 """Bytes of a request line with its headers and the empty line. nginx passes on 32 KiB; a cookie has up to 4 KiB."""

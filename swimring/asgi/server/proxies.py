@@ -4,20 +4,15 @@ Any client can send these headers. So they count only if the connection comes fr
 its own client to the list, which is therefore true only from its end back to the first address that is not trusted.
 """
 
-from __future__ import annotations
-
+from collections.abc import Sequence
 from functools import lru_cache
-from ipaddress import IPv6Address, ip_address
-from typing import TYPE_CHECKING, Final
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address
+from typing import Final
+
+lazy from starlette.types import Scope
 
 from swimring.errors import ConfigError
 from swimring.identity import Address
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from ipaddress import IPv4Network, IPv6Network
-
-    from starlette.types import Scope
 
 FORWARDED: Final = frozenset({b"x-forwarded-proto", b"x-forwarded-for"})
 _IS_SECURE: Final = {"http": False, "ws": False, "https": True, "wss": True}

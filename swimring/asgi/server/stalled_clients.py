@@ -5,16 +5,13 @@ buffer is free, so a program that reads slowly but steadily looks stalled for lo
 more time. An event stream or a WebSocket keeps the short one, since it holds a call, and its client connects again.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    import trio
+lazy import trio
 
 READ_WITHIN: Final = 15.0
 """Seconds after which the kernel ends a connection whose client takes no data."""

@@ -21,34 +21,27 @@ breakers, which fail calls to a silent node at once, and let a single attempt pa
 `NodeSelection` measures the cost of each node (its latency and load), to choose one for calls without a key.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
+lazy import random
 
+from swimring.calls.one_call.outgoing_call import OutgoingCall
+from swimring.calls.tasks.event_loop import Event, EventLoop
 from swimring.errors import CallError, ConnectionLost, DeadlineExceeded, Overloaded, Unreachable
-from swimring.instrument import Instrument
-from swimring.policies import LATE, PROOF_LASTS, SIMILAR, AttemptTimedOut, is_for_load
+from swimring.identity import NodeId
+from swimring.instrument import Instrument, Instruments
+from swimring.policies import LATE, PROOF_LASTS, SIMILAR, Attempts, AttemptTimedOut, is_for_load
 
 from .node_selection import NodeSelection
 from .owner_breakers import OwnerBreakers
 
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Awaitable, Callable
-
-    from swimring.calls.one_call.outgoing_call import OutgoingCall
-    from swimring.calls.tasks.event_loop import Event, EventLoop
-    from swimring.identity import NodeId
-    from swimring.instrument import Instruments
-    from swimring.policies import Attempts
-
 MAX_BUDGETS: Final = 1024
 """The most budgets of one caller. Beyond them, a refused call only backs off before its next attempt."""
 
-_Subject: TypeAlias = "tuple[str, str, str, object]"
+type _Subject = tuple[str, str, str, object]
 """What a budget applies to: the service, the name of the node, the limit that has refused, and its subject.
 
 The limit is "key" with the key as its subject, "handler" with the command, or "load" with None for the whole service.

@@ -5,18 +5,13 @@ Silence proves nothing. A lost machine answers nothing, and the kernel of a paus
 hello follows. Both happen to calls that did not cause them.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from swimring._internal.error_codes import ErrorCode, code_of
+from swimring.calls.tasks.event_loop import EventLoop
 from swimring.errors import Unreachable
-from swimring.swim import Status
-
-if TYPE_CHECKING:
-    from swimring.calls.tasks.event_loop import EventLoop
-    from swimring.identity import Address, Generation, NodeId
-    from swimring.swim import Member
+from swimring.identity import Address, Generation, NodeId
+from swimring.swim import Member, Status
 
 SETTLED_WITHIN: Final = 1.0
 """Seconds in which the machine of a lost node has to answer."""

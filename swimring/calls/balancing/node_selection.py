@@ -6,22 +6,15 @@ and `NodeSelection.order` may put another member first. The rules for that are i
 file connects them to the clock, the member list and the errors of calls.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 from swimring.errors import CallError, DeadlineExceeded, NoSuchHandler
-from swimring.instrument import Instrument
+from swimring.identity import NodeId
+from swimring.instrument import Instrument, Instruments
 from swimring.mux import error_kind, has_timed_out, is_redirection
 from swimring.policies import AttemptOutcome, NodeChoice, first_choice, is_for_load
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from swimring.identity import NodeId
-    from swimring.instrument import Instruments
-    from swimring.swim import Member
-
+from swimring.swim import Member
 
 _MOST_ROTATIONS: Final = 4_096
 """Handlers whose rotation is kept; then all begin anew. A pattern can match any number of commands."""

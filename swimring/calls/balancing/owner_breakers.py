@@ -7,21 +7,15 @@ once with `CircuitOpen`, and only a single probe passes now and then. Any answer
 A breaker keeps out only calls that are about as impatient as those that have failed: see `_OwnerBreaker.holds_up_to`.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import random
 
+from swimring.calls.one_call.outgoing_call import OutgoingCall
 from swimring.errors import CallError, CircuitOpen, ConnectionLost, Unreachable
-from swimring.instrument import Instrument
+from swimring.identity import NodeId
+from swimring.instrument import Instrument, Instruments
 from swimring.policies import LATE, SIMILAR, CircuitBreaker
-
-if TYPE_CHECKING:
-    import random
-
-    from swimring.calls.one_call.outgoing_call import OutgoingCall
-    from swimring.identity import NodeId
-    from swimring.instrument import Instruments
 
 MAX_BREAKERS: Final = 1024
 """Breakers of one caller. Calls to further silent owners wait for their deadline."""

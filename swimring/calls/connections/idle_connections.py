@@ -7,16 +7,12 @@ Invariant: no call notices the end. Only an *idle* connection ends, in which no 
 that has picked it and not sent yet gets `ConnectionReplaced`, and dials again without counting an attempt.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
+from swimring.calls.tasks.event_loop import EventLoop
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-
-    from swimring.calls.tasks.event_loop import EventLoop
-
-    from .call_connection import CallConnection
+from .call_connection import CallConnection
 
 MIN_OPEN: Final = 16
 """Dialled connections that stay open without calls."""

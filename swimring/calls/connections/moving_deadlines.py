@@ -13,21 +13,16 @@ Invariant: the deadline of a handler only grows. An earlier one needs no frame: 
 CANCEL. A call that is answered in the first half of its time costs one comparison.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from swimring._internal.commands import is_own_call
+from swimring.calls.one_call.outgoing_call import OutgoingCall
 from swimring.calls.tasks.call_scopes import deadline_of, scopes_around
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring.calls.one_call.outgoing_call import OutgoingCall
-    from swimring.calls.tasks.event_loop import EventLoop
-    from swimring.mux import Session
-    from swimring.mux.events import DeadlinesAsked
+from swimring.calls.tasks.event_loop import EventLoop
+from swimring.mux import Session
+from swimring.mux.events import DeadlinesAsked
 
 _LEAST_PAUSE: Final = 0.005
 """Seconds between two checks. A deadline that moves later than this before its end may not reach the handler."""

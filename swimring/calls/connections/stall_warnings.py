@@ -5,18 +5,14 @@ cannot tell that from slow handlers or readers, and so refuses nothing. It warns
 two checks.
 """
 
-from __future__ import annotations
-
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.log_throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from swimring.calls.streams.byte_stream import CreditQueue
-    from swimring.calls.tasks.fair_queue import FairQueue
-    from swimring.mux import Session
+from swimring.calls.streams.byte_stream import CreditQueue
+from swimring.calls.tasks.fair_queue import FairQueue
+from swimring.mux import Session
 
 _log = logging.getLogger("swimring.calls")
 

@@ -4,21 +4,15 @@ A cancel scope costs more than the call inside it. Calls with equal limits end i
 queue for each length of a limit holds them in order, and one task waits for the first of all queues.
 """
 
-from __future__ import annotations
-
 import math
-from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
 
+from swimring.calls.tasks.event_loop import EventLoop
 from swimring.errors import DeadlineExceeded
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    from swimring.calls.tasks.event_loop import EventLoop
-
-    from .outgoing_call import OutgoingCall
+from .outgoing_call import OutgoingCall
 
 _CLOCK_ERROR: Final = 0.001
 """How much the clocks of two machines differ at most, as a part of the time that they measure."""

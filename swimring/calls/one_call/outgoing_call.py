@@ -11,32 +11,26 @@ An object for each layer would cost each call time, so all layers write into one
 A result on the fast path arrives decoded in ``value``. Every other outcome arrives in ``answer``.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
+from swimring.calls.streams.byte_stream import SessionStream
 from swimring.calls.streams.stream_sources import NO_STREAMS
 from swimring.calls.tasks.call_scopes import CallScopes
+from swimring.calls.tasks.event_loop import Event, EventLoop
 from swimring.codec import as_cbor, pack, pack_typed, unpack
 from swimring.errors import LocalProtocolError
-from swimring.mux import CallState, FastCall, encode_fields, join_message, split_message
+from swimring.identity import Address, Key
+from swimring.mux import Answer, CallState, FastCall, encode_fields, join_message, split_message
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring.calls.streams.byte_stream import SessionStream
-    from swimring.calls.tasks.event_loop import Event, EventLoop
-    from swimring.identity import Address, Key
-    from swimring.mux import Answer
-
-    from .deduplication import CanonicalFields, Deliveries
-    from .spans import ActiveSpan
+from .deduplication import CanonicalFields, Deliveries
+from .spans import ActiveSpan
 
 _NO_FIELDS: Final[Mapping[str, object]] = MappingProxyType({})
 _NEVER: Final = math.inf
-NO_VALUE: Final = object()
+NO_VALUE: Final = sentinel("NO_VALUE")
 """The value of a call that has none yet."""
 
 

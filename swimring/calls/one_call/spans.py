@@ -10,23 +10,17 @@ trace up, and the attempt sends its context to the other node.
 If no observer wants the span of a call, nothing further is reported about it.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Self
+from types import TracebackType
+from typing import Self
 
 from swimring.calls.tasks.call_scopes import deadline_of
+from swimring.calls.tasks.event_loop import EventLoop
 from swimring.errors import CallError, DeadlineExceeded, HandlerFailed
+from swimring.identity import Address
 from swimring.instrument import Instrument, Instruments, Span, SpanKind
 from swimring.mux import ErrorKind, cancellation_reason, error_kind, has_timed_out, is_redirection
-from swimring.tracing import current_trace, enter_trace
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-    from swimring.calls.tasks.event_loop import EventLoop
-    from swimring.identity import Address
-    from swimring.tracing import Trace
+from swimring.tracing import Trace, current_trace, enter_trace
 
 
 class ActiveSpan:

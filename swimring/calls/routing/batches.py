@@ -13,23 +13,19 @@ every call.
 """
 
 # ruff: noqa: SLF001 - a batch is a part of its router
-from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from swimring.calls.connections.call_connection import OutboundCalls
+from swimring.calls.one_call.outgoing_call import OutgoingCall
 from swimring.calls.tasks.call_scopes import CallScopes
 from swimring.errors import LocalProtocolError, NodeClosed
 from swimring.tracing import current_context
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from swimring.calls.connections.call_connection import OutboundCalls
-    from swimring.calls.one_call.outgoing_call import OutgoingCall
-
-    from .call_router import CallRouter
-    from .routes import RequestTarget, Target
+from .call_router import CallRouter
+from .routes import RequestTarget, Target
 
 
 def send_batches(

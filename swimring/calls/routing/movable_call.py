@@ -29,28 +29,21 @@ be made, such as a timeout. Otherwise it raises the error of the last attempt. A
 with that same error as its cause.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import weakref
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from swimring._internal.backoff import Backoff
-from swimring.calls.streams.byte_stream import ReplayBuffer
+from swimring.calls.connections.call_connection import OpenCallHandle
+from swimring.calls.streams.byte_stream import ReplayBuffer, SessionStream
 from swimring.calls.streams.call_stream import CallStream
+from swimring.calls.tasks.detached_tasks import DetachedTasks
 from swimring.calls.tasks.fair_queue import FairLock
 from swimring.errors import CallError, HandlerFailed, StreamReset, Unreachable
 from swimring.mux import ITEMS, is_redirection
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    from swimring.calls.connections.call_connection import OpenCallHandle
-    from swimring.calls.streams.byte_stream import SessionStream
-    from swimring.calls.tasks.detached_tasks import DetachedTasks
-
 
 _log = logging.getLogger("swimring.calls")
 

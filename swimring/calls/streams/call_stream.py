@@ -12,26 +12,20 @@ Invariant: an attempt gets the buffered bytes first, then new ones, and then the
 The current `SessionStream` appends all that it sends to its `ReplayBuffer`, and drops that when the handler has begun.
 """
 
-from __future__ import annotations
-
 import enum
+from collections.abc import Awaitable, Callable, Sized
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import ReferenceType
 
+from swimring.calls.tasks.detached_tasks import DetachedTasks
 from swimring.errors import CallError
 from swimring.mux import ResetCode
 
 from .byte_stream import ReplayBuffer, SessionStream
+from .held_end import HeldEnd
 from .item_stream import ItemStream, LiveStream, kinds_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sized
-    from weakref import ReferenceType
-
-    from swimring.calls.tasks.detached_tasks import DetachedTasks
-
-    from .held_end import HeldEnd
 
 
 class _Phase(enum.Enum):

@@ -9,15 +9,11 @@ goes on, which is not known yet when the error leaves the view:
 Invariant: the end is not sent while the error is on its way to the end of the call, for up to `_LONGEST_CLEAN_UP`.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.calls.tasks.event_loop import EventLoop
+from swimring.calls.tasks.event_loop import EventLoop
 
 _log = logging.getLogger("swimring.calls")
 

@@ -5,17 +5,13 @@ Trio has no public way to list the scopes of a task, so `scopes_around` uses its
 Trio lacks them, the list is empty, and each call keeps its first deadline.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from swimring._internal.fallbacks import note_fallback
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from .event_loop import EventLoop
+from .event_loop import EventLoop
 
 
 def scopes_around(task: Any) -> list[Any]:

@@ -1,16 +1,11 @@
 """Tasks that outlive the block that starts them and end with their node or client, such as the release of a lock."""
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextvars import copy_context
-from typing import TYPE_CHECKING
 
 from swimring.errors import NodeClosed
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from .event_loop import EventLoop, Nursery
+from .event_loop import EventLoop, Nursery
 
 
 class DetachedTasks:

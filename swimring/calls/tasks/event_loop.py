@@ -1,18 +1,14 @@
 """The event loop as an argument: what calls and streams wait with, on Trio as on asyncio."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import AbstractAsyncContextManager
+from os import PathLike
+from types import TracebackType
+from typing import Any, Literal, Protocol
 
 from swimring._internal.upkeep import OnSkip, Upkeep
 from swimring._internal.value_class import value_class
 from swimring.errors import failure_in
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Hashable, Sequence
-    from contextlib import AbstractAsyncContextManager
-    from os import PathLike
-    from types import TracebackType
 
 
 class Scope(Protocol):

@@ -10,18 +10,12 @@ That task is *damaged*: whatever it does next runs inside them. No ``try`` aroun
 Invariant: `run_apart` provides that scope and that parent, so its caller gets an ordinary error and stays intact.
 """
 
-from __future__ import annotations
-
 import math
-from contextvars import copy_context
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from contextvars import Context
-
-    from .event_loop import EventLoop
-
+from .event_loop import EventLoop
 
 LEFT_OPEN: Final = (
     "a cancel scope or a nursery was left open, probably by a generator that yields inside it: "

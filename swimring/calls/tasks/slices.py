@@ -7,19 +7,14 @@ A *step* is a function that wakes or cancels one task, and a *slice* is the step
 and not timed, because the work follows later, in the tasks.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator
 from itertools import cycle, islice
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final
 
+from .event_loop import EventLoop
 from .fair_queue import FairLock
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from .event_loop import EventLoop
-
-Step: TypeAlias = "Callable[[], object]"
+type Step = Callable[[], object]
 
 FEW: Final = 8
 """Tasks of one connection that are woken at once. They cost about as much as the end of the connection itself."""

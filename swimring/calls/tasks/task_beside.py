@@ -10,17 +10,13 @@ The task needs a nursery around the block, and a nursery changes how its body en
 Invariant: the block ends as its body does, unless the task has cancelled the body or has raised.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
+from .event_loop import EventLoop
 
-    from .event_loop import EventLoop
-
-TaskBeside: TypeAlias = "Callable[[Callable[[], object]], Awaitable[None]]"
+type TaskBeside = Callable[[Callable[[], object]], Awaitable[None]]
 """It gets a function that cancels the body. The block then ends without an error."""
 
 

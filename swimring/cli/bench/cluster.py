@@ -3,24 +3,18 @@
 The cluster has a random name and ignores the user's settings, so that it cannot join another one.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys
 from collections import deque
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swimring.cli.running.fleet import clean_environment, open_fleet
+from swimring.cli.running.fleet import Fleet, clean_environment, open_fleet
 from swimring.errors import NotJoined
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from swimring.cli.running.fleet import Fleet
-    from swimring.node import NodeProcess
+from swimring.node import NodeProcess
 
 RUN: Final = "run"
 OBSERVERS: Final = (RUN, "nobody", "metrics", "tracing", "sampled")

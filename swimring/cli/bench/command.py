@@ -7,14 +7,13 @@ With ``--observe`` it measures what *observers* cost, such as metrics or tracing
 set of observers, and measures them one after the other, several times. Each such measurement is a *lap*.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import signal
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import anyio
 from cyclopts import Parameter
@@ -29,20 +28,14 @@ from swimring.admin.options.quantities import Duration, check_above_zero
 from swimring.cli.cluster.call import fetch_schema, parse_arguments
 from swimring.cli.common.client import open_client
 from swimring.cli.common.output import format_duration, print_json, print_table, print_text
+from swimring.client import Mesh
 from swimring.errors import ConfigError, NotJoined
 from swimring.node import unwrap_single_error
 
-from .cluster import OBSERVERS, start_cluster
+from .cluster import OBSERVERS, BenchCluster, start_cluster
 from .plan import DISTRIBUTIONS, Plan
 from .results import CallStats
 from .runner import Load, LoadResult
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
-
-    from swimring.client import Mesh
-
-    from .cluster import BenchCluster
 
 _INTERRUPTED: Final = 130
 """The exit status that shells use for Ctrl-C."""

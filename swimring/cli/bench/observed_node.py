@@ -1,18 +1,15 @@
 """Node process with chosen observers: ``python -m swimring.cli.bench.observed_node OBSERVERS TARGET …``."""
 
-from __future__ import annotations
-
 import argparse
-from typing import TYPE_CHECKING
 
 import trio
 
 from swimring.cli.common.importer import load_services
 from swimring.errors import MissingExtra
+from swimring.instrument import Instrument
 from swimring.node import ServingInfo, open_node, open_parent_channel
-
-if TYPE_CHECKING:
-    from swimring.instrument import Instrument
+lazy from swimring.observe.metrics import Metrics  # optional
+lazy from swimring.observe.tracing import Tracing  # optional
 
 
 def create_observers(name: str) -> list[Instrument]:
@@ -23,8 +20,6 @@ def create_observers(name: str) -> list[Instrument]:
     """
     match name:
         case "metrics":
-            from swimring.observe.metrics import Metrics  # noqa: PLC0415 - optional
-
             return [Metrics()]
         case "tracing" | "sampled":
             return [_tracing(sampled=name == "sampled")]
@@ -33,7 +28,6 @@ def create_observers(name: str) -> list[Instrument]:
 
 
 def _tracing(*, sampled: bool) -> Instrument:
-    from swimring.observe.tracing import Tracing  # noqa: PLC0415 - optional
 
     try:
         from opentelemetry.sdk.metrics import MeterProvider  # noqa: PLC0415 - the same

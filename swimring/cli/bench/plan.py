@@ -1,17 +1,13 @@
 """Options of a load: handler, keys, rate and duration. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import random
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Mapping
 
 MOST_KEYS: Final = 1_000_000
 MOST_AT_ONCE: Final = 10_000

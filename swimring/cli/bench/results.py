@@ -3,8 +3,6 @@
 Durations are counted in buckets whose bounds grow by 1 %, so a percentile is off by at most half of that.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Final

@@ -4,23 +4,18 @@ At a fixed rate, each call has a due time, whether earlier calls are answered or
 So if a cluster stalls for a second, all calls of that second are late, and not only those that were in flight.
 """
 
-from __future__ import annotations
-
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import random
 
 import anyio
 
+lazy from swimring.client import Mesh
+
 from .results import CallStats
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
-
-    from swimring.client import Mesh
-
-    from .plan import Plan
+lazy from .plan import Plan
 
 NO_ANSWER: Final = "no answer"
 """The kind of error of a call that is not answered in time."""

@@ -9,29 +9,22 @@ kinds of datagrams at once, and tells their answers apart by the range of their 
     from 2,000    requests to ping        does this member reach the others?
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import anyio
 
 from swimring._internal.platforms import Feature, has
 from swimring.admin.inspection.doctor_checks import LARGEST, PINGS
 from swimring.gossip import PacketCodec
-from swimring.identity import NodeId
+from swimring.identity import Address, NodeId
 from swimring.net import SystemHost
 from swimring.security import Keyring, Sealing
-from swimring.swim import Ack, BytesRefused, Envelope, Nack, Ping, PingRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from swimring.identity import Address
-    from swimring.swim import Member, Message
+from swimring.swim import Ack, BytesRefused, Envelope, Member, Message, Nack, Ping, PingRequest
 
 MOST_TARGETS: Final = 16
 """Members that each member is asked to ping."""

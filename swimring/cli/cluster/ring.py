@@ -4,10 +4,9 @@ Each node gets a letter. A table has the share of each as a bar. Below it the ci
 each character is the letter of the node that owns that part.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rich.console import Console
 from rich.text import Text
@@ -22,13 +21,8 @@ from swimring.cli.common.output import (
 from swimring.errors import NoSuchHandler
 lazy from swimring.calls import describe_not_offered
 lazy from swimring.cli.common.client import check_service_named, run_with_client
-lazy from swimring.ring import CIRCLE
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.client import Mesh
-    from swimring.ring import HashRing
+lazy from swimring.client import Mesh
+lazy from swimring.ring import CIRCLE, HashRing
 
 _PIPED_WIDTH: Final = 78
 

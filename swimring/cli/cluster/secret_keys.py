@@ -7,13 +7,12 @@ Each command therefore connects to every node itself, prints the keys that each 
 answer. These are keys for encryption, and have nothing to do with the keys of calls.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import Annotated
 
 import anyio
 from cyclopts import Parameter
@@ -21,18 +20,13 @@ from cyclopts import Parameter
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import ask_each, open_client
 from swimring.cli.common.output import print_json, print_table, print_text, report
+from swimring.client import DirectMember
 from swimring.errors import CallError, ConfigError
 from swimring.security import NEW_KEY, SALT_SIZE, Keyring, Sealer, read_secret_file, require_seal
 from swimring.service import builtin_api
+from swimring.swim import Member
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from swimring.client import DirectMember
-    from swimring.swim import Member
-
-
-_Send: TypeAlias = "Callable[[DirectMember, str], Awaitable[list[str]]]"
+type _Send = Callable[[DirectMember, str], Awaitable[list[str]]]
 """Sends a command to one member of the cluster with that name."""
 KeyId = Annotated[str, Parameter(help="The key's 8 digits, as in `swimring keys list`.")]
 

@@ -3,11 +3,10 @@
 A client gets no events, only the newest list of members. So `diff_members` compares each list with the one before it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring._internal.control_characters import escape_line
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
@@ -17,12 +16,8 @@ from swimring.cli.common.output import (
 )
 lazy from swimring.builtin import describe, describe_key_change, describe_status_change, describe_withdrawals
 lazy from swimring.cli.common.client import run_with_client
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from swimring.client import Mesh
-    from swimring.swim import Member
+lazy from swimring.client import Mesh
+lazy from swimring.swim import Member
 
 
 def tail(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:

@@ -4,11 +4,12 @@ The command looks up the owner of the key, connects to that node, and opens a st
 the key that ends. After the given time it prints a summary. If the key moves meanwhile, the command does not follow it.
 """
 
-from __future__ import annotations
-
 import math
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from collections.abc import (
+    AsyncIterator,
+    Sequence,
+)
+from typing import Annotated, Any, Final
 
 import anyio
 from cyclopts import Parameter
@@ -20,13 +21,9 @@ from swimring.cli.common.client import check_service_named, only, open_client
 from swimring.cli.common.completers import ServiceOption
 from swimring.cli.common.key_lines import read_key
 from swimring.cli.common.output import print_json, print_text
+from swimring.client import DirectMember
 from swimring.service import Request, Service
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from swimring.client import DirectMember
-    from swimring.swim import Member
+from swimring.swim import Member
 
 SUMMED: Final = 100_000
 """Calls in the summary: the last ones."""

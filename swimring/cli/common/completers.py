@@ -4,24 +4,18 @@ The names exist only in the running cluster. So when the user presses Tab, the s
 as a client and lists them. A command gets this by annotating its parameter with one of the types at the end.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 from cyclopts import Parameter
+lazy from cyclopts.completion import CompletionContext
 
 from swimring.admin.options.client_options import ClientOptions, Tls
 from swimring.errors import SwimringError
+lazy from swimring.client import Mesh
 
 lazy from .client import run_with_client
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from cyclopts.completion import CompletionContext
-
-    from swimring.client import Mesh
 
 _WITHIN: Final = 1.5
 """Seconds that the shell waits for names. Without an answer it offers none."""

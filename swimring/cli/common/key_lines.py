@@ -1,7 +1,5 @@
 """Keys in the arguments and the output of commands. `swimring._internal.key_lines` defines their lines."""
 
-from __future__ import annotations
-
 from swimring._internal.key_lines import key_to_json, key_to_line, to_key, unquote
 from swimring.identity import key_bytes
 

@@ -1,7 +1,5 @@
 """Read standard input, which may be a terminal, a pipe, a file or the null device."""
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

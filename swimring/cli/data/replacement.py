@@ -8,20 +8,15 @@ answers through the import, so they would skip its calls, whose effects the impo
 of ``keep=`` makes no calls.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
-from typing import TYPE_CHECKING
+lazy import sqlite3  # no other command of a client needs it
 
 from swimring._internal.key_lines import key_to_line
-from swimring.admin.inspection.state_file import Header, StateLine
+from swimring.admin.inspection.state_file import Header, Lines, StateLine
 from swimring.errors import ConfigError
 from swimring.net import SystemHost
 from swimring.state import read_reminders
 from swimring.state.consumers import KEEP
-
-if TYPE_CHECKING:
-    from swimring.admin.inspection.state_file import Lines
 
 
 def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
@@ -30,8 +25,6 @@ def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
     Raises:
         ConfigError: two of its services have a state for the same key, or a reminder is due.
     """
-    import sqlite3  # noqa: PLC0415 - no other command of a client needs it
-
     service = first.service
     now = SystemHost().wall_ms() / 1000
     # The keys of a file need not fit into memory. A database without a name moves to a temporary file as it grows.

@@ -12,14 +12,13 @@ It also counts the work that is *between attempts*: reminders and steps of workf
 Their calls count once only if the new program repeats them with the same arguments.
 """
 
-from __future__ import annotations
-
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Annotated, Any, Final
 
 from cyclopts import Parameter
 
-from swimring.admin.inspection.state_file import DamagedLine, End, Header, RecordsLine, StateLine
+from swimring.admin.inspection.state_file import DamagedLine, End, Header, Line, RecordsLine, StateLine
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.importer import load_services
@@ -27,25 +26,18 @@ from swimring.cli.common.key_lines import count_keys, key_to_line
 from swimring.cli.common.output import print_json, print_text, report
 from swimring.cli.entrypoint import FAILED
 from swimring.cli.standard_streams import stdout_to_stderr
+from swimring.client import Mesh
 from swimring.codec import UpgradeTrace, collecting_warnings, decode, tolerating
 from swimring.errors import ConfigError, HandlerFailed, InvalidResult, SwimringError
 from swimring.mux import decode_failure
 from swimring.recipes import Workflows
 from swimring.recipes.workflows.run_state import RunState
-from swimring.service import Endpoint
+from swimring.service import Endpoint, OwnedKeys, Service
 from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, OVERFLOW, STORED_ERROR, read_reminders
 from swimring.state.stamps import without_stamp
 
 from .state import Prefix, read_export, read_service
 from .state_client import StateClient
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from contextlib import AbstractContextManager
-
-    from swimring.admin.inspection.state_file import Line
-    from swimring.client import Mesh
-    from swimring.service import OwnedKeys, Service
 
 _SHOWN: Final = 20
 _LISTED_IN_JSON: Final = 1_000

@@ -1,7 +1,5 @@
 """``swimring state copy``: move all durable keys to another database, or back up MongoDB."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -6,10 +6,8 @@ The command line has only texts, and does not know the types of the fields. So i
 into a range of one index, and then reads that range page by page.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -20,15 +18,13 @@ from swimring.cli.common.completers import ServiceName
 from swimring.cli.common.key_lines import key_to_line
 from swimring.cli.common.output import print_json, print_text, report
 from swimring.cli.entrypoint import FAILED
+from swimring.client import Mesh
 from swimring.errors import ConfigError, InvalidRequest
 from swimring.service import builtin_api, read_range
 from swimring.state import Span
 from swimring.storage import PAGE_ROWS
 
 from .state_client import StateClient
-
-if TYPE_CHECKING:
-    from swimring.client import Mesh
 
 
 def find(

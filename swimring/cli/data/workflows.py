@@ -9,14 +9,14 @@ A run is one call of a workflow function, and a *step* is a part of it whose out
 a step if the run fails or is cancelled. ``Workflows(service)`` serves here only as a client: it has no functions.
 """
 
-from __future__ import annotations
-
 import json
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import asdict
+from datetime import datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import anyio
 from cyclopts import Parameter
@@ -29,16 +29,10 @@ from swimring.cli.common.completers import ServiceName
 from swimring.cli.common.key_lines import key_of_line, key_to_json, key_to_line
 from swimring.cli.common.output import print_json, print_table, print_text
 from swimring.cli.entrypoint import FAILED
+from swimring.client import Mesh
 from swimring.errors import CallError, ConfigError
-from swimring.recipes import NoSuchRun, Workflows
+from swimring.recipes import NoSuchRun, RunInfo, Workflows
 from swimring.recipes.workflows.run_state import RunStatusName
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from datetime import datetime
-
-    from swimring.client import Mesh
-    from swimring.recipes import RunInfo
 
 RunId = Annotated[str, Parameter(help="The id of the run, as `swimring workflows list` prints it.")]
 

@@ -5,10 +5,8 @@ crash the files can be sent again. A node reports only words that it owns at tha
 previous owner are not added twice.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator  # noqa: TC003 - swimring reads the annotations of a handler
+from collections.abc import AsyncIterator
 
 import trio
 

@@ -4,8 +4,6 @@ It is for clusters that have no certificate authority yet. The first use creates
 `swimring.certificates.authority` does the work.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Annotated

@@ -3,8 +3,6 @@
 It only starts pytest with the options of swimring's plugin, which does the work.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Only the console drops these lines. The nodes still log the events, so the handlers of a program get them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

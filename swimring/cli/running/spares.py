@@ -12,24 +12,20 @@ parent asks before it gives up a node for the spare:
     `Spare.release`    -->    imports the program, and goes on as any other process
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import site
 import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, override
+from typing import Final, override
 
 import trio
 
 from swimring.net import SystemHost
 from swimring.net.platforms import channel_to_parent
 from swimring.node import NodeProcess
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 _VARIABLE: Final = "_SWIMRING_DEV_SPARE"
 """Makes a process a spare. Its value is the time of the start, in milliseconds since 1970."""

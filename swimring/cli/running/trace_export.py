@@ -5,22 +5,18 @@ HTTP, and is configured by the standard ``OTEL_`` variables. At the exit it send
 time, so that a collector that is down cannot keep the process alive.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.errors import ConfigError, MissingExtra
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from swimring.instrument import Instrument
-    from swimring.service import Service
+lazy from swimring.instrument import Instrument
+lazy from swimring.observe.tracing import Tracing
+lazy from swimring.service import Service
 
 # ruff: noqa: PLC0415 - OpenTelemetry is optional
 
@@ -44,7 +40,6 @@ def tracing_for(services: Sequence[Service], *, keys: bool = False) -> Instrumen
         from opentelemetry import trace
     except ImportError as missing:
         raise MissingExtra("otlp", "opentelemetry-api") from missing
-    from swimring.observe.tracing import Tracing
 
     is_off = os.getenv("OTEL_TRACES_EXPORTER", "").strip().lower() == "none"
     if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider) and not is_off:

@@ -4,15 +4,11 @@ A user who has just continued in the debugger may type ``p order`` for it. As ke
 another. The first letter does not show which is meant, so keys take effect only after a pause in the typing.
 """
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import trio
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 PAUSE: Final = 0.4
 PAUSE_AFTER_DEBUGGER: Final = 2.0

@@ -11,8 +11,6 @@ So the process watches itself, which works under any parent:
 The start and the hand-off of keys may take long in a healthy process, so their durations do not count.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import math
@@ -20,23 +18,19 @@ import os
 import sys
 import threading
 import traceback
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
 import trio
 
 from swimring._internal.platforms import Feature, blocked_signals, has
 from swimring._internal.program_lines import is_framework
 from swimring.net import SystemHost
-from swimring.node import unwrap_single_error, wiring_of
+from swimring.node import Node, unwrap_single_error, wiring_of
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from types import FrameType
-
-    from swimring.node import Node
-
-    from .shutdown import ShutdownSignals
+lazy from .shutdown import ShutdownSignals
 
 REPORT_AFTER: Final = 10.0
 """Seconds beyond ``drain_within`` after which the log shows where the threads wait."""

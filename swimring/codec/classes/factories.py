@@ -10,8 +10,6 @@ A constructor may draw ids, so production skips that load if the annotation or t
 Factories are compared by what they make. One that may have an effect is not called, and passes.
 """
 
-from __future__ import annotations
-
 import builtins
 import dis
 import sys
@@ -23,18 +21,15 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, NoneType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring._internal.trial_runs import are_trial_runs_allowed
 from swimring.codec.values.containers import with_new_containers
 from swimring.codec.values.drafts import with_checks_in_place, without_read_backs
-from swimring.codec.values.validator import ShapeError, differs
+from swimring.codec.values.validator import Convert, ShapeError, Validator, differs
 
 from .struct_types import DataclassType
 from .structs import loose_struct_type
-
-if TYPE_CHECKING:
-    from swimring.codec.values.validator import Convert, Validator
 
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes, Decimal, timedelta)
 _CLASSES: Final = (*_SCALARS, list, tuple, set, frozenset, dict, deque, defaultdict, Counter, OrderedDict)

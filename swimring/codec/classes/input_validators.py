@@ -4,26 +4,21 @@ A contract has no code. So if a web server offers ``name: Annotated[str, AfterVa
 cannot strip the name. The node that has the real handler compiles the annotation with `validated`.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
 from enum import EnumType
 from types import NoneType
-from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 from swimring.codec.values.constraints import constrained, constraints_in
 from swimring.codec.values.hints import is_from, split
 from swimring.codec.values.scalars import as_is
-from swimring.codec.values.validator import ANYTHING, ARGUMENT, Violation, check_exit, quoting
+from swimring.codec.values.validator import ANYTHING, ARGUMENT, Validator, Violation, check_exit, quoting
 
-if TYPE_CHECKING:
-    from swimring.codec.values.validator import Validator
-
-    from .struct_types import Field
+from .struct_types import Field
 
 _PLAIN: Final = (NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime)
 _CHANGES_OF_TEXT: Final = ("strip_whitespace", "to_lower", "to_upper")

@@ -7,8 +7,6 @@ Invariant: pydantic neither refuses nor changes an object that has the right typ
 tests only if each part of its schema is known here. A test refuses nothing: pydantic judges the objects that fail it.
 """
 
-from __future__ import annotations
-
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 

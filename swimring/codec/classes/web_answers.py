@@ -1,24 +1,17 @@
 """The fields that the codec leaves out for web clients, as pydantic does. Other programs get all of a value."""
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, get_origin
+from typing import Any, get_origin
 
 from swimring.codec.values.constraints import is_field_info
 from swimring.codec.values.hints import is_from, options_of, peel, split
+from swimring.codec.values.validator import Form, Validator
 
 from .delegation_choice import FirmRefusal
-from .struct_types import ClassType
+from .struct_types import ClassType, Field, StructType
 from .structs import all_classes_in, all_parts_of, open_variables, walk
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.codec.values.validator import Form, Validator
-
-    from .struct_types import Field, StructType
 
 
 def is_excluded(annotation: object) -> bool:

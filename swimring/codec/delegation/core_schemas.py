@@ -1,15 +1,11 @@
 """Walks and copies pydantic's *core schemas*: nested dicts, each with a ``"type"`` such as ``"list"``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 from pydantic_core import SchemaValidator
 
 from swimring._internal.fallbacks import note_fallback
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 NO_SCHEMAS: Final = frozenset({"default", "metadata", "expected", "members"})
 """The entries of a core schema that hold values of the program."""

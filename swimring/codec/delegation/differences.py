@@ -10,8 +10,6 @@ A `Layout` describes a class with fields: ``contents`` returns the values of an 
 the fields with ``compare=False``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from datetime import date, time, timedelta
@@ -29,7 +27,7 @@ from swimring.codec.values.validator import DECLARE_A_UNION, ShapeError, Violati
 
 from .layouts import SCALARS, Layout, layout_of
 
-_MISSING: Final = object()
+_MISSING: Final = sentinel("_MISSING")
 _UNCHANGED: Final = "a value that pydantic reads back as it is"
 _LASTING_NAMES: Final = (
     "a field, a text key, or a key of the declared type. Convert a datetime in the hour that occurs twice with "

@@ -4,10 +4,9 @@ pydantic builds such a table in one step. So before it does, each large array of
 each set in the schema, and each large map as the keys of each dict. Those that do not fit are left out of the test.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from pydantic_core import SchemaValidator, core_schema
 
@@ -15,9 +14,6 @@ from swimring.codec.values.collisions import MAX_SET_MEMBERS, Table, collide
 
 from .bounded_validation import BoundedValidation
 from .core_schemas import MAPS, by_reference, is_parser, parts_of, reached
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _HASHED_SAFELY: Final = frozenset({"str", "bytes", "literal", "enum"})
 """The schema types whose hashes a sender cannot make collide: text has a secret seed, and choices are few."""

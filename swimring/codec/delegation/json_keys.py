@@ -6,19 +6,15 @@ Invariant: a key that pydantic can read without this module keeps its meaning. S
 is not tried for a key that the program parses itself, or for a map that another member of its union could read.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from pydantic_core import core_schema, to_jsonable_python
 
 from swimring.codec.values.validator import mismatch
 
 from .core_schemas import MAPS, altered_copy, by_reference, is_parser, parts_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 LONGEST_KEY: Final = 8192
 """In characters. A frozenset in such a text has too few members for their hashes to matter."""

@@ -5,21 +5,17 @@ and to compare them with what pydantic reads back. A `Layout` gives these walks 
 has to be resolved for that.
 """
 
-from __future__ import annotations
-
 import dataclasses
+from collections.abc import Callable
 from decimal import Decimal
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Literal, get_origin
+from typing import Any, Final, Literal, get_origin
 from uuid import UUID
 
 import pydantic
 from pydantic_core import PydanticUndefined
 
 from swimring.codec.values.hints import unwrap, without_arguments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes, Decimal, UUID})
 """The types that can be encoded as they are, so that a walk through a value need not look into them."""

@@ -6,15 +6,11 @@ six kinds of nested parts costs six times more for each level. A check in front 
 Invariant: a check refuses only input that its member would refuse. So only the errors of the union change.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from pydantic_core import core_schema
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _Tags = dict[str, list[object]]
 """The allowed values of each tag, by its name in the input."""

@@ -16,17 +16,11 @@ and ``omitsDefaults`` a pydantic model, which leaves fields that were not given 
 A *roll* replaces the processes of a program one by one.
 """
 
-from __future__ import annotations
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
-
-from .compatibility import Comparison, kind_of, members_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from .compatibility import Misfit
-    from .json_schema import JsonSchema
+from .compatibility import Comparison, Misfit, kind_of, members_of
+from .json_schema import JsonSchema
 
 _INT_STAYS_INT: Final = (
     "with the next contract, callers that pass 1 send it in place of 1.0, so a call with once=True that is repeated "

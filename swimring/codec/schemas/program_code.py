@@ -4,8 +4,6 @@ A validator or a constructor may use the event loop, a connection that belongs t
 change without a lock. In a thread it would then fail, and only for large values. So each doubt counts as code.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, OrderedDict, deque
 from enum import Enum

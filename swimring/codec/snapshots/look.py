@@ -1,23 +1,18 @@
 """One look at a state: it drafts the state with placeholders, and later puts the CBOR of the pieces in their places."""
 
-from __future__ import annotations
-
 import hashlib
 import os
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from collections.abc import Callable
+from typing import Any, Final
 
 from swimring.codec.cbor import encode
 from swimring.codec.values.drafts import Draft
 from swimring.codec.values.placeholders import Placeholder
+from swimring.codec.values.validator import Validator
 
 from .pieces import Cut, Cutter, encode_half, head
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.codec.values.validator import Validator
-
-Pieces: TypeAlias = "dict[tuple[Validator, int], Cut]"
+type Pieces = dict[tuple[Validator, int], Cut]
 """The pieces of each large container of a state, by its annotation and its number among the containers of that.
 
 The number only says where to search. So a container that replaces another one keeps the pieces of the same items.

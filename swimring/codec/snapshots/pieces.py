@@ -7,25 +7,19 @@ The *columns* of a container are its items, and for a map also its keys. A look 
 leaves those of the last look as they were.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
 from operator import is_
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from swimring.codec.cbor import MAX_DEPTH, decode, encode
 from swimring.codec.packing import encode_typed, fingerprint, fingerprint_typed
 from swimring.codec.values.drafts import Draft
+from swimring.codec.values.validator import Convert, Validator
 
 from .snapshot import Snapshot, take_snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from swimring.codec.values.validator import Convert, Validator
 
 _Columns: TypeAlias = Sequence[Sequence[Any]]
 

@@ -8,8 +8,6 @@ Invariant: while a snapshot stands, ``dump`` would write what it wrote before. S
 hold a type which is not known here, such as an array of numpy, a registered type, or a subclass of a container.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

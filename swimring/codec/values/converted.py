@@ -4,15 +4,13 @@ A hash that is longer than the longest password looks exactly like a wrong assig
 a check does not apply to the value in a built object.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
+
+lazy from pydantic_core import core_schema  # only pydantic calls this
 
 from .hints import split
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
 
 built_fields: Final[ContextVar[Collection[str]]] = ContextVar("built_fields", default=())
 """The marked fields for which the running constructor of a model gets values of a built object."""
@@ -59,8 +57,6 @@ class Converted:
     @staticmethod
     def __get_pydantic_core_schema__(source: Any, handler: Any) -> Any:
         """Return the schema that skips what precedes the mark for `built_fields`."""
-        from pydantic_core import core_schema  # noqa: PLC0415 - only pydantic calls this
-
         declared_in = handler.field_name or "root"  # pydantic 2.11 does not pass the name to a validator
 
         def validate(value: object, checks: Callable[[object], object], info: Any) -> object:

@@ -6,20 +6,15 @@ steps in another order after a restart, and be stuck. So a loaded set iterates i
 A set whose members have the same hashes everywhere stays plain: stored journals rely on the order that Python gives it.
 """
 
-from __future__ import annotations
-
 import dataclasses
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from .scalars import as_is
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from .validator import Convert, Validator
+from .validator import Convert, Validator
 
 
 class _InOrder:

@@ -4,20 +4,14 @@ The compiler asks for that only where nothing around the container reads its wir
 `Form.in_pieces`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
 from datetime import date
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from .drafts import Draft, current_checks
-from .validator import ANYTHING, ARRAY, MAP, ShapeError, Validator
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .validator import Convert, Form
+from .validator import ANYTHING, ARRAY, MAP, Convert, Form, ShapeError, Validator
 
 MANY: Final = 16
 """The items from which a container is large."""

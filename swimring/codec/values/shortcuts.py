@@ -6,13 +6,10 @@ Shortcuts belong to one function object. As a field of a validator or an attribu
 `functools.wraps` would carry them to a wrapper that checks a constraint, and values would skip that check.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-if TYPE_CHECKING:
-    from .validator import Convert
+from .validator import Convert
 
 
 class Shortcut(NamedTuple):

@@ -11,20 +11,13 @@ Unions `spend` *steps* of about two microseconds each. A conversion that is `bou
 `STEPS_PER_PART` more for each part of its value. So a value whose work grows only with its size is never refused.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from .validator import ShapeError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from .validator import Convert
+from .validator import Convert, ShapeError
 
 STEPS: Final = 250_000
 STEPS_PER_PART: Final = 40
@@ -35,7 +28,7 @@ _LEVELS_AROUND_A_STATE: Final = 4
 _NO_BOUND: Final = 2**62
 TAG: Final = 'a field with a Literal tag, such as `kind: Literal["cat"]`'
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-_END: Final = object()
+_END: Final = sentinel("_END")
 
 
 class TooMuchWork(Exception):

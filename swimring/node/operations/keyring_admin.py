@@ -3,23 +3,17 @@
 Calls may be unencrypted. So a new key is encrypted with a key that both sides have.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
 
 import trio
 
 from swimring.errors import ConfigError, InvalidRequest
+from swimring.net import Host
 from swimring.net.threads import threads_for
-from swimring.security import NEW_KEY, Opener, SealRefused, read_secret_file
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from swimring.net import Host
-    from swimring.security import Keyring
+from swimring.security import NEW_KEY, Keyring, Opener, SealRefused, read_secret_file
 
 _MS_PER_MINUTE: Final = 60_000
 _log = logging.getLogger("swimring.node")

@@ -1,7 +1,5 @@
 """The level of the root logger, which all nodes of a process share: a setting for all wins over that of the program."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swimring._internal.root_level import get_root_level, set_root_level

@@ -4,23 +4,16 @@ A member gossips only a hash of its details. The cache is keyed by that hash, so
 simply has another key.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring.builtin import NAMESPACE
-from swimring.rpc import outgoing
-from swimring.swim import Details
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from swimring.rpc import NodeRouter
-    from swimring.swim import Member
+from swimring.rpc import NodeRouter, outgoing
+from swimring.swim import Details, Member
 
 MAX_CACHED: Final = 64
 """Members whose details are cached, at most 64 KiB each. The least recently used one is dropped first."""

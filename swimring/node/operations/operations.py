@@ -6,30 +6,24 @@ ended its *cordon*, a time without keys. `GradualJoin` chooses the steps. This f
 step have arrived, by asking the members that had to send them.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from swimring.builtin import NAMESPACE
 from swimring.errors import CallError, ConfigError, NodeClosed, Unreachable
-from swimring.placement import GradualJoin
+from swimring.gossip import Gossiper
+from swimring.placement import GradualJoin, Rebalancer
 from swimring.ring import ranges_of
 from swimring.service import builtin_api
 from swimring.swim import FULL_SHARE, Phase
 from swimring.wakeup import Wakeup
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from .serving_state import ServingStateWriter
 
-    from swimring.gossip import Gossiper
-    from swimring.placement import Rebalancer
-
-    from .serving_state import ServingStateWriter
-
-    AskMember = Callable[[str, dict[str, Any]], Awaitable[Any]]
+type AskMember = Callable[[str, dict[str, Any]], Awaitable[Any]]
 
 _MEMBERS_ASKED: Final = 3
 

@@ -11,13 +11,10 @@ that alone: they live in memory, so none can be set before the first node runs. 
     unset                                 False                         run
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from swimring.ownership import Ownership
+from swimring.ownership import Ownership
 
 PAUSED: Final = "paused"
 RUNNING: Final = "running"

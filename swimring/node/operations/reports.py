@@ -10,39 +10,33 @@ An *open* key is one that this node serves at the moment. A *tracked* key is one
 `Node.track`. A *hand-off* is the moving of a leaving node's keys to their next owners.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
 
 from swimring._internal.commands import MOST_REPORTED, NAMESPACE
 from swimring._internal.key_lines import key_to_json, to_key
 from swimring.errors import StateUnavailable, SwimringError
-from swimring.service import SentCall
+from swimring.identity import Key
+from swimring.ownership import HandOff, Ownership
+from swimring.ownership.commands.failing_work import FailingReminder, Queue
+from swimring.ownership.sent_calls.waiting_lines import WaitingLine
+from swimring.placement import Tracking
+from swimring.rpc import Pool, RunningCall
+from swimring.service import SentCall, builtin_api
+from swimring.swim import Suspicion
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+from .statistics import NodeStatistics
 
-    from swimring.identity import Key
-    from swimring.ownership import HandOff, Ownership
-    from swimring.ownership.commands.failing_work import FailingReminder, Queue
-    from swimring.ownership.sent_calls.waiting_lines import WaitingLine
-    from swimring.placement import Tracking
-    from swimring.rpc import Pool, RunningCall
-    from swimring.service import builtin_api
-    from swimring.swim import Suspicion
-
-    from .statistics import NodeStatistics
-
-Report: TypeAlias = "Callable[[Mapping[str, Any]], object]"
+type Report = Callable[[Mapping[str, Any]], object]
 """Returns one part of a report as plain values. Its argument holds details of the request."""
 
 MOST_KEYS: Final = 50

@@ -4,24 +4,18 @@ An operator's cordon or drain changes its phase. Three tasks, the ``announce_`` 
 `Ownership` and publish it: that the node has state at all, that it is late in sending copies, and that it lacks memory.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from swimring.errors import ConfigError, NodeClosed
-from swimring.swim import Phase
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.gossip import Gossiper
-    from swimring.ownership import Ownership
-    from swimring.swim import Metadata, ServingState
+from swimring.gossip import Gossiper
+from swimring.ownership import Ownership
+from swimring.swim import Metadata, Phase, ServingState
 
 _log = logging.getLogger("swimring.node")
 

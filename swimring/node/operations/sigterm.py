@@ -5,19 +5,14 @@ program has left the block that receives it. The second one, the *echo*, would m
 the node in the middle of its hand-off. So the signal stays ignored for a short time after the block.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import trio
 
 from swimring._internal.signals import ECHO_WITHIN, handle_signal, not_in_forked_children
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 
 @contextmanager

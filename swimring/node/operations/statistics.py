@@ -4,31 +4,24 @@
 the node for its present state, and returns the `NodeStatistics` of `Node.statistics`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.version import __version__
+from swimring.certificates import Certificates
+from swimring.gossip import Gossiper, GossipStatistics
+from swimring.identity import Key
 from swimring.instrument import Instrument
-from swimring.ring import CIRCLE, ranges_of
-from swimring.rpc import CallStatistics
+from swimring.node.settings import Settings
+from swimring.ownership import Ownership, OwnershipStatistics
+from swimring.placement import Rebalancer
+from swimring.ring import CIRCLE, HashRing, ranges_of
+from swimring.rpc import CallStatistics, Loopback, Pool
 from swimring.swim import withdrawn_services
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from swimring.certificates import Certificates
-    from swimring.gossip import Gossiper, GossipStatistics
-    from swimring.identity import Key
-    from swimring.node.settings import Settings
-    from swimring.ownership import Ownership, OwnershipStatistics
-    from swimring.placement import Rebalancer
-    from swimring.ring import HashRing
-    from swimring.rpc import Loopback, Pool
 
 _NO_CALLS: Final = CallStatistics(connections=0, streams=0, calling=0, handling=0)
 _DIGITS: Final = 12

@@ -8,30 +8,25 @@ An observer is an `Instrument`. With ``traced`` it gets a *span*, an object for 
 With ``timed = False`` it does not make the node measure their durations.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+)
+from typing import Any, Final
 
 import trio
 from trio_util import RepeatedEvent
 
-from swimring._internal.call_timing import current_timing
+from swimring._internal.call_timing import CallTiming, TimedCall, current_timing
 from swimring._internal.key_lines import to_key
 from swimring.builtin import MONITORING, NAMESPACE
 from swimring.errors import Overloaded
-from swimring.instrument import Instrument, SpanKind
+from swimring.identity import Key
+from swimring.instrument import Instrument, Span, SpanKind
+from swimring.node.node import Node
 from swimring.service import InternalService, Request, Service
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring._internal.call_timing import CallTiming, TimedCall
-    from swimring.identity import Key
-    from swimring.instrument import Span
-    from swimring.node.node import Node
 
 TRACE_INTERVAL: Final = 0.5
 """Seconds between two items of ``trace``."""

@@ -5,21 +5,17 @@ node, and so stop one after the other. But a blocked node reports that call to a
 `swimring.swim.stall_reports` has the rule for how many reports that takes.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring.errors import Overloaded
 from swimring.node.failure_log import SiteLimit
+from swimring.placement import Rebalancer
+from swimring.rpc import IncomingCall
 from swimring.service import REMINDER_COMMAND
-
-if TYPE_CHECKING:
-    from swimring.placement import Rebalancer
-    from swimring.rpc import IncomingCall
-    from swimring.swim import StallReports
+from swimring.swim import StallReports
 
 _RETRY_AFTER: Final = 1.0
 _NAMED_NODES: Final = 5

@@ -18,23 +18,14 @@ wraps that function, so no kind of call can go around it. A node without the fil
 
 # ruff: noqa: SLF001 - programs hold a `Service`, so its rules of access are private
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
-from swimring.access import ALL, AccessRefused, PeerRights
+from swimring.access import ALL, Access, AccessRefused, PeerRights
 from swimring.builtin import NAMESPACE
-from swimring.service import UNDECLARED, InternalService
-from swimring.swim import may_hold_states
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.access import Access
-    from swimring.rpc import IncomingCall, Serve
-    from swimring.service import Dispatcher, Service
-    from swimring.swim import Member
+from swimring.rpc import IncomingCall, Serve
+from swimring.service import UNDECLARED, Dispatcher, InternalService, Service
+from swimring.swim import Member, may_hold_states
 
 
 def refusal_to_evict(access: Access, identity: str, member: Member) -> str:

@@ -1,7 +1,5 @@
 """The service whose code runs in the current context: that of a handler, a task, a health check or a resource."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

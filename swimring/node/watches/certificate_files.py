@@ -4,16 +4,12 @@ Kubernetes replaces files and sends no SIGHUP. A handshake looks at the files to
 would go on serving an id that the access file has revoked.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.upkeep import Upkeep
-
-if TYPE_CHECKING:
-    from swimring.certificates import Certificates
+from swimring.certificates import Certificates
 
 CHECK_INTERVAL: Final = 5.0
 

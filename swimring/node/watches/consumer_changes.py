@@ -3,21 +3,16 @@
 A `Layout` has the place ``KEYS records NAME`` for each kind of records, and ``KEYS consumer NAME`` for its consumer.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from swimring.errors import LocalProtocolError
 from swimring.ownership.durable.row_content import read_stored
+from swimring.service import KeyedStates
 from swimring.state.consumers import DONE
 from swimring.storage import RecordStorage
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from swimring.service import KeyedStates
-
-    from .layouts import Layout
+from .layouts import Layout
 
 _PORTIONS: Final = 8
 """Reads of the stored keys that a start makes at most. If a program had some records, its first keys show them."""

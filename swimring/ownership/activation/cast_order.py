@@ -12,15 +12,10 @@ Invariant: a call queues in an opening only after all casts ahead of it have que
 stays open, that takes no wait.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import trio
 
-if TYPE_CHECKING:
-    from swimring.rpc import IncomingCall
-    from swimring.state import StateKey
+from swimring.rpc import IncomingCall
+from swimring.state import StateKey
 
 
 class _Ticket:

@@ -12,21 +12,17 @@ Three things share the *bound*, which is the option ``state_memory``:
 `OpenMemory.room` is what the copies leave for the other two, and `OpenMemory.capacity` what is left for the open keys.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from contextlib import suppress
 from enum import Enum
 from types import FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.ownership.leases.resting_first_states import RestingFirstStates
+from swimring.service import OwnedKeys
+from swimring.state import ReplicaStore
 from swimring.state.copy_memory import RESCUE_SHARE
-
-if TYPE_CHECKING:
-    from swimring.service import OwnedKeys
-    from swimring.state import ReplicaStore
 
 OPEN_KEY_BYTES: Final = 3_072
 """The memory of an open key besides its state."""

@@ -4,17 +4,13 @@ Reading the clock at the beginning of each turn would cost every call time. So t
 the age of a turn counts from the first sample that has its number.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from swimring.ownership.turns.key_lock import NO_TURN
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from .activation import Activation
+from .activation import Activation
 
 SAMPLE_INTERVAL: Final = 10.0
 

@@ -10,29 +10,22 @@ Invariant: such work is found for as long as it is stored, whichever node owns i
 So several nodes may report the same work, and the reader of their reports counts it once.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import methodcaller
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.errors import LocalProtocolError
+from swimring.ownership.durable.operator_reads import OperatorReads
 from swimring.ownership.durable.reservations import LONGEST_RESERVATION
 from swimring.ownership.durable.row_content import read_content
-from swimring.state import for_handlers
-from swimring.state.consumers import progress_of
+from swimring.ownership.leases.context import Context
+from swimring.ownership.reminders.dispatcher import ReminderDispatcher
+from swimring.service import KeyedStates
+from swimring.state import Reminders, StateCopy, StateKey, StoredReminder, for_handlers
+from swimring.state.consumers import Progress, progress_of
 from swimring.storage import Due
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from swimring.ownership.durable.operator_reads import OperatorReads
-    from swimring.ownership.leases.context import Context
-    from swimring.ownership.reminders.dispatcher import ReminderDispatcher
-    from swimring.service import KeyedStates
-    from swimring.state import Reminders, StateCopy, StateKey, StoredReminder
-    from swimring.state.consumers import Progress
 
 MOST_ROWS: Final = 256
 """Due rows of a service that one report reads. An open dashboard asks about once a second."""

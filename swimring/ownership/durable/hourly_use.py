@@ -9,15 +9,12 @@ So the first use in each hour saves the row, unless a write has. Every key has i
 all keys of one import would be saved at the same moment, an hour later.
 """
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.state import delays_expiry
 
-if TYPE_CHECKING:
-    from .storage_client import OpenRow, StorageClient
+from .storage_client import OpenRow, StorageClient
 
 _HOUR: Final = 3_600.0
 _LEAST_PAUSE: Final = 60.0

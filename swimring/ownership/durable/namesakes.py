@@ -4,18 +4,13 @@ That release allowed *namesakes*, such as two lambdas, and the keys of its water
 program has had to rename them since. A candidate for the old name counts only if a stored digest confirms it.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from itertools import chain, combinations
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring.patterns.conditions import Satisfying
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from swimring.service import OwnedKeys
+from swimring.service import OwnedKeys
 
 
 def predicates_of(states: Iterable[OwnedKeys[Any]]) -> dict[OwnedKeys[Any], object]:

@@ -11,15 +11,11 @@ a probe counts only when no further write has failed for a while. The same holds
 storages are probed only with takes.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.failure_codes import FailureCode, failure_code_of
-
-if TYPE_CHECKING:
-    from swimring.errors import StorageError
+from swimring.errors import StorageError
 
 FULL_DISK_LASTS: Final = 30.0
 """Seconds after a write has found the disk full, in which only a real save ends the outage."""

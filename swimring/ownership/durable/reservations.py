@@ -30,22 +30,15 @@ This file only judges rows. The stages of a reservation:
 Its ``used_at`` is the time of the row's last save, and its ``last_write`` has the fence that names the saving node.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from swimring.state import MAX_LOST, next_reminder
+from swimring.identity import Fence
+from swimring.ownership.leases.context import Context
+from swimring.service import OwnedKeys
+from swimring.state import MAX_LOST, StateCopy, StateKey, StoredReminder, next_reminder
 
-from .storage_client import ATTEMPT_LASTS
-
-if TYPE_CHECKING:
-    from swimring.identity import Fence
-    from swimring.ownership.leases.context import Context
-    from swimring.service import OwnedKeys
-    from swimring.state import StateCopy, StateKey, StoredReminder
-
-    from .storage_client import OpenRow
+from .storage_client import ATTEMPT_LASTS, OpenRow
 
 TOLERANCE: Final = 1.0
 """Seconds by which a row may be due before or after its first reminder, because statements take time."""

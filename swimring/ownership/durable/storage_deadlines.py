@@ -5,25 +5,19 @@ timeout, although this node has the cause. Giving up the statement would close t
 wait. So only the call ends, as it would a moment later, but with `StateUnavailable`. One timer serves all calls.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 import trio
 
-from swimring.errors import StateUnavailable
+from swimring.errors import CallError, StateUnavailable
 from swimring.ownership.leases.lease import DeadlineWatch
+from swimring.rpc import IncomingCall
+from swimring.state import StateKey
 from swimring.storage.timed_read import shortly_before
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring.errors import CallError
-    from swimring.rpc import IncomingCall
-    from swimring.state import StateKey
-
-    from .storage_client import OpenRow, StorageClient
+from .storage_client import OpenRow, StorageClient
 
 _SILENT_AFTER: Final = 1.0
 """Seconds without an answer from which on the storage is the cause. One that is merely slow is no error."""

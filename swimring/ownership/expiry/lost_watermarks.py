@@ -5,21 +5,15 @@ declaration is known to be theirs. To apply one would risk live keys, and to ign
 matters only if a row is older than the watermark, and alive for this program.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from swimring.errors import ConfigError
+from swimring.ownership.durable.expiry_watermarks import ExpiryWatermarks
 from swimring.ownership.rollout.roll_heartbeats import deletion_of
-from swimring.storage import Ended
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from swimring.ownership.durable.expiry_watermarks import ExpiryWatermarks
-    from swimring.service import OwnedKeys
-    from swimring.storage import Storage
+from swimring.service import OwnedKeys
+from swimring.storage import Ended, Storage
 
 
 async def check_lost_watermarks(

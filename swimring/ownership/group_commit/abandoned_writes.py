@@ -14,19 +14,14 @@ So a task takes the handler's place in the group commit. It makes no write of it
 4. `OpenState.commit_abandoned` commits the write, unless step 2 has changed the working state.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from .open_state import OpenState
+from .open_state import OpenState
 
 _log = logging.getLogger("swimring.ownership")
 

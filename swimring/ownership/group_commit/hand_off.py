@@ -6,16 +6,12 @@ So a change whose save was put off survives a planned move, though not a crash.
 A working state is invalid if no write can store it, because its type or its size is wrong.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from swimring.errors import Overloaded, OwnershipLost
 
-if TYPE_CHECKING:
-    from .open_state import OpenState
+from .open_state import OpenState
 
 _log = logging.getLogger("swimring.ownership")
 

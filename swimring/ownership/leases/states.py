@@ -1,14 +1,10 @@
 """The life cycle of a lease as a table: each state, the events that may happen in it, and the state that follows."""
 
-from __future__ import annotations
-
 import enum
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from swimring.errors import LocalProtocolError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class State(enum.Enum):

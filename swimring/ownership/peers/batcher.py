@@ -3,18 +3,13 @@
 So no item waits longer than for one reply, and batches grow with the load.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Final
+
+import trio
 
 from swimring._internal.clean_tasks import start_clean
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
-
-    import trio
-
 
 MAX_BYTES: Final = 256 * 1024
 """In one message, unless a single item is larger."""

@@ -11,18 +11,11 @@ So a member that lags goes on counting while it is suspect or dead. It stops whe
 order or is evicted, or when gossip forgets it after a day. A member that died before the roll began does not count.
 """
 
-from __future__ import annotations
+from collections.abc import Callable
 
-from typing import TYPE_CHECKING
+from swimring.swim import LAST_INCARNATION, Member, Status, may_hold_states
 
-from swimring.swim import LAST_INCARNATION, Status, may_hold_states
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.swim import Member
-
-    from .client import PeerClient
+from .client import PeerClient
 
 
 class LaggingMembers:

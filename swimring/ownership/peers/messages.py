@@ -6,20 +6,14 @@ list of keys, and turns a malformed item into an `InvalidRequest` for the sender
 docs/spec/ownership.md has the fields and answers of the messages.
 """
 
-from __future__ import annotations
-
 import functools
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
 
 from swimring._internal.commands import COMMANDS
 from swimring.errors import InvalidRequest, RemoteProtocolError
-from swimring.state import read_state_key
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.service import Request, Service
-    from swimring.state import StateKey
+from swimring.service import Request, Service
+from swimring.state import StateKey, read_state_key
 
 
 class PutAnswer(NamedTuple):

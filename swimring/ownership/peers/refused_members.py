@@ -10,21 +10,15 @@ such member would lose data:
 Invariant: a member is passed over only if it cannot have a copy. A call that needs any other refused member fails.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from swimring._internal.error_codes import ErrorCode, is_lasting_refusal, with_code
 from swimring.access import is_access_refusal
 from swimring.errors import CallError, StateUnavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.gossip import Gossiper
-    from swimring.identity import NodeId
-    from swimring.rpc import NodeRouter
+from swimring.identity import NodeId
+from swimring.rpc import NodeRouter
+lazy from swimring.gossip import Gossiper
 
 
 def is_refusal(error: CallError) -> bool:

@@ -10,23 +10,18 @@ The caller sends the cursor of the last page as ``after``, and the cursor also s
     `_IN_STORAGE`, a byte, and a key      in the storage, after that key
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from swimring.errors import StateUnavailable
 from swimring.ownership.durable.announcement import Announcement
+from swimring.ownership.leases.context import Context
 from swimring.ownership.peers.client import ask_any
 from swimring.ownership.peers.messages import fields_of
 from swimring.service import Request, builtin_api
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.ownership.leases.context import Context
-
-    from .key_listing import KeyListing
+from .key_listing import KeyListing
 
 _IN_STORAGE: Final = b"\xff" * 7
 """The cursor before the first row. The further byte before a key tells the empty key from this beginning."""

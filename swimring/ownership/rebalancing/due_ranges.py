@@ -8,22 +8,15 @@ its *entry*, which begins with the position. A range is ``(start, end)`` without
 ring. ``ring.bounds`` has the sorted points, and ``ring.points`` is their number.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from swimring._internal.value_class import value_class
-from swimring.ring import CIRCLE
-from swimring.state import index_of, position_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from swimring.ring import HashRing
-    from swimring.state import PackedCopies, Part, Range
+from swimring.ring import CIRCLE, HashRing
+from swimring.state import PackedCopies, Part, Range, index_of, position_in
 
 WHOLE_RING: Final[Range] = 0, CIRCLE
 _FEW_POINTS: Final = 64

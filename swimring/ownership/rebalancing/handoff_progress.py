@@ -1,17 +1,13 @@
 """The progress of a drain: how many keys with state are still on this node."""
 
-from __future__ import annotations
-
 import operator
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 import trio_util
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
 
 SECONDS_PER_COPY: Final = 120e-6
 """The time to plan for the move of a small copy between two nodes that also serve calls."""

@@ -4,17 +4,13 @@
 `Bandwidth` bounds the bytes per second.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 LANE_WIDTH: Final = 4
 """Requests in flight to one peer. More would delay the calls that the peer serves."""

@@ -10,28 +10,22 @@ answers `ParcelReply.SINGLY`, and the sender transfers that key by itself. The h
 between its checks and its effects. docs/spec/ownership.md has the fields of the message.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import struct
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from swimring.errors import RemoteProtocolError
+from swimring.ownership.leases.context import Context
+from swimring.ownership.leases.table import LeaseTable
 from swimring.ring import positions_of
-from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
-from swimring.state import check_wholes, read_packed, read_state_key, replicas_in
+from swimring.service import Request
+from swimring.state import PackedCopies, Range, check_wholes, read_packed, read_state_key, replicas_in
 from swimring.swim import Phase
 
 from .due_ranges import cut_at_points, ranges_around
 from .transfer_context import have_leases
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from swimring.ownership.leases.context import Context
-    from swimring.ownership.leases.table import LeaseTable
-    from swimring.state import PackedCopies, Range
 
 
 class ParcelReply(enum.IntEnum):

@@ -1,14 +1,11 @@
 """The batches of keys whose stored states (copies) are being sent to other nodes, and the confirmations they await."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-if TYPE_CHECKING:
-    from swimring.ring import HashRing
-    from swimring.state import StateCopy, StateKey
+from swimring.ring import HashRing
+from swimring.state import StateCopy, StateKey
 
 
 class Batch:

@@ -3,25 +3,19 @@
 A drain is *late* when it is short of time. A key is *due* while its copy has yet to be sent.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring._internal.value_class import value_class
-from swimring.errors import HandlerFailed, InvalidRequest, NoSuchHandler
+from swimring.errors import CallError, HandlerFailed, InvalidRequest, NoSuchHandler
+from swimring.ownership.leases.context import Context
 from swimring.ownership.peers.refused_members import is_refusal
+from swimring.state import PackedCopies, StateKey
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from swimring.errors import CallError
-    from swimring.ownership.leases.context import Context
-    from swimring.state import PackedCopies, StateKey
-
-    from .lanes import Bandwidth, HeadStart
+from .lanes import Bandwidth, HeadStart
 
 BROUGHT: Final = "brought"
 """The other node had no copy, or an older one, and has stored this one."""

@@ -5,19 +5,14 @@ A key is due, waits a moment (`LATER`), or waits for a retry after a rejection. 
 `Declines` records the copies that a leaving node cannot get rid of, because their new owners keep refusing them.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 from swimring._internal.backoff import Backoff
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring.state import StateKey
+from swimring.state import StateKey
 
 LATER: Final = 1.0
 """Seconds that a key waits which its owner has just loaded: its first write often brings the copy there anyway."""

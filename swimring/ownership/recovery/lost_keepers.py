@@ -9,19 +9,14 @@ go on after it has lost a zone or some machines. The refusal ends when one of th
 on the ring before the loss, is back, when all are evicted, or when new nodes have made this side as large as the other.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swimring.calls import RingSnapshot
 from swimring.errors import StateUnavailable
-from swimring.swim import LAST_INCARNATION, Status
-
-if TYPE_CHECKING:
-    from swimring.calls import RingSnapshot
-    from swimring.ownership.leases.context import Context
-    from swimring.state import StateKey
-    from swimring.swim import Member
+from swimring.ownership.leases.context import Context
+from swimring.state import StateKey
+from swimring.swim import LAST_INCARNATION, Member, Status
 
 _TOGETHER: Final = 60.0
 """Seconds between two deaths, within which the copies of the first member may not have been made anew."""

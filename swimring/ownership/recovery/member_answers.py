@@ -10,20 +10,16 @@ The answers come from the ``store``, which has the copies on this node. Its `pro
 node has seen of a key, in a copy or in a claim that it has answered. As in Paxos, it has promised to refuse lower ones.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
+from swimring.ownership.leases.context import Context
 from swimring.ownership.peers.client import MAX_RECORDS
-from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
+from swimring.service import Request
+from swimring.state import Version
 
 from .messages import KeyQuestion, Presence, fence_to_wire, write_to_wire
-
-if TYPE_CHECKING:
-    from swimring.ownership.leases.context import Context
-    from swimring.state import Version
 
 
 class MemberAnswers:

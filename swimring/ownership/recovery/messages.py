@@ -12,20 +12,14 @@ the fence of the lease that made it, and a sequence number. It is written as ``n
 any has `NEVER_WRITTEN`, which is less than all others.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
 
 from swimring._internal.commands import max_items
 from swimring.errors import InvalidRequest
 from swimring.identity import Fence
 from swimring.ownership.peers.batcher import portions
-from swimring.state import read_state_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from swimring.state import StateKey, Version
+from swimring.state import StateKey, Version, read_state_key
 
 MAX_KEYS: Final = max_items("superseded")
 """Keys in one message. The member refuses more, for ``fences`` too."""

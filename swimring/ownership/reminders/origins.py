@@ -5,8 +5,6 @@ itself again would make a trace without end. Only the start of a workflow run co
 flags the trace in its ``tracestate``, and a start from a flagged trace is linked like any other reminder.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import ExitStack
 from typing import Final

@@ -14,13 +14,12 @@ with a stub is not deleted, since its records would end. Records are edited in t
 Release 0.17 takes a stub or a reference for a damaged call. It keeps that, and makes no later call of the line.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.codec import blame_notes, decode, encode
@@ -34,6 +33,8 @@ from swimring.state import (
     OVERFLOW,
     SEND,
     STUB,
+    RecordLog,
+    Reminders,
     StoredReminder,
     fits_into_copy,
     is_stub,
@@ -42,12 +43,7 @@ from swimring.state import (
     span_of,
 )
 from swimring.state.records import MAX_UNSAVED
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
-
-    from swimring.ownership.activation.activation import Activation
-    from swimring.state import RecordLog, Reminders
+lazy from swimring.ownership.activation.activation import Activation
 
 AT_ONCE: Final = 64
 """References of one refill. They share its read and its commits."""

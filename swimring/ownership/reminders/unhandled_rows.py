@@ -8,20 +8,14 @@ Invariant: a key is put off only while its row has the fence with which it has c
 fence, and may have set other reminders. A key that is forgotten merely opens sooner.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
+from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swimring.identity import Fence
 from swimring.ownership.durable.row_content import time_to_open
-from swimring.state import next_reminder
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from swimring.identity import Fence
-    from swimring.state import StateCopy, StateKey, StoredReminder
+from swimring.state import StateCopy, StateKey, StoredReminder, next_reminder
 
 PUT_OFF_FOR: Final = 3_600.0
 """Seconds after which such a key is forgotten, and opens again."""

@@ -14,11 +14,10 @@ A peer that is gone counts as holding nothing. A peer that an access file or a c
 and fails the claim if it may have a copy.
 """
 
-from __future__ import annotations
-
 import contextlib
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -32,17 +31,11 @@ from swimring.errors import (
     RemoteProtocolError,
     StateUnavailable,
 )
+from swimring.ownership.leases.context import Context
 from swimring.ownership.peers.batcher import PeerBatcher
 from swimring.ownership.peers.client import FIRST_PAUSE, MAX_PAUSE
 from swimring.ownership.peers.refused_members import is_refusal
-from swimring.state import MAX_FENCE, read_copy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from swimring.ownership.leases.context import Context
-    from swimring.state import StateCopy, StateKey
-
+from swimring.state import MAX_FENCE, StateCopy, StateKey, read_copy
 
 MAX_OTHERS: Final = 16
 """Further nodes that one reply may name."""

@@ -5,17 +5,12 @@ not get the copy later, so the write would be lost with that zone. It is acknowl
 one small zone stop the writes of all others, and also those that shrink a state.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from typing import Final
 
 from swimring._internal.log_throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from swimring.ownership.leases.context import Context
+from swimring.ownership.leases.context import Context
 
 _log = logging.getLogger("swimring.ownership")
 _WARN_EVERY: Final = 60.0

@@ -12,34 +12,26 @@ when the others add their replicas. So it goes by its *load*: the bytes that its
 With keys spread evenly, that is what each node holds in the end. `SPARE_SHARE` leaves a margin for uneven ones.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from swimring.errors import StateMemoryFull
+from swimring.ownership.leases.context import Context
+from swimring.ownership.leases.table import LeaseTable
 from swimring.ownership.peers.batcher import portions
-from swimring.state import replicas_in
+from swimring.service import KeyedStates, OwnedKeys
+from swimring.state import KeyLimits, PackedCopies, StateCopy, StateKey, replicas_in
 from swimring.state.copy_memory import SPARE_SHARE
 from swimring.wakeup import Wakeup
 
-from .backend import check_capacity
+from .backend import ReplicatedBackend, check_capacity
 from .replicated_lease import ReplicatedLease
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.ownership.leases.context import Context
-    from swimring.ownership.leases.table import LeaseTable
-    from swimring.service import KeyedStates, OwnedKeys
-    from swimring.state import KeyLimits, PackedCopies, StateCopy, StateKey
-
-    from .backend import ReplicatedBackend
 
 DELAY: Final = 60.0
 """Seconds between the arrival of short copies and a pass over them. In a deploy, most would move again meanwhile."""

@@ -1,16 +1,10 @@
 """The lease of a key whose copies are in the memory of several nodes."""
 
-from __future__ import annotations
+from typing import Any, Self
 
-from typing import TYPE_CHECKING, Any, Self
-
-from swimring.ownership.leases.lease import Lease
-from swimring.state import NEVER_WRITTEN
-
-if TYPE_CHECKING:
-    from swimring.ownership.leases.lease import StateBackend
-    from swimring.service import StateOptions
-    from swimring.state import RestToken, StateCopy, StateKey, Version
+from swimring.ownership.leases.lease import Lease, StateBackend
+from swimring.service import StateOptions
+from swimring.state import NEVER_WRITTEN, RestToken, StateCopy, StateKey, Version
 
 
 class ReplicatedLease(Lease):

@@ -9,13 +9,12 @@ updated node renews a *heartbeat*, a row whose age says when the last such node 
 memory forget no tombstone for an hour after they have seen one, and a starting node accepts a heartbeat of that age.
 """
 
-from __future__ import annotations
-
 import json
 import math
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -23,22 +22,16 @@ from swimring._internal.key_lines import to_key
 from swimring.errors import ConfigError, StorageError
 from swimring.identity import Fence
 from swimring.ownership.durable.announcement import Announcement, checksum_of
-from swimring.storage import Ended, Existing, Save
+from swimring.ownership.durable.storage_client import StorageClient
+from swimring.ownership.leases.context import Context
+from swimring.service import OwnedKeys
+from swimring.state import StateKey
+from swimring.storage import Ended, Existing, Row, Save, Storage
 from swimring.storage.builtin import NO_SERVICE, BuiltinStorage
 from swimring.storage.mongodb.url import is_mongodb
-from swimring.swim import may_hold_states
+from swimring.swim import Member, may_hold_states
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from swimring.ownership.durable.storage_client import StorageClient
-    from swimring.ownership.leases.context import Context
-    from swimring.service import OwnedKeys
-    from swimring.state import StateKey
-    from swimring.storage import Row, Storage
-    from swimring.swim import Member
-
-    from .rollout import Rollout
+from .rollout import Rollout
 
 TOMBSTONES_STAY: Final = 3_600.0
 """Seconds after an updated node has gone in the midst of a roll, for which the others forget no tombstone."""

@@ -4,28 +4,22 @@ As for reminders, each node with a copy of a key keeps its timer, and only the o
 the schedule, or has one task in `Senders._serve`.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
 from swimring._internal.key_lines import to_key
 from swimring.errors import SwimringError
-from swimring.ownership.reminders.dispatcher import RETRY_PAUSE
-from swimring.state import ReminderSchedule, of_outbox
+from swimring.ownership.activation.activation import Activation
+from swimring.ownership.activation.activations import Activations
+from swimring.ownership.reminders.dispatcher import RETRY_PAUSE, ReminderDispatcher
+from swimring.state import ReminderSchedule, StateCopy, StateKey, of_outbox
 from swimring.wakeup import Wakeup
 
 from .outbox import Outbox
-
-if TYPE_CHECKING:
-    from swimring.ownership.activation.activation import Activation
-    from swimring.ownership.activation.activations import Activations
-    from swimring.ownership.reminders.dispatcher import ReminderDispatcher
-    from swimring.state import StateCopy, StateKey
 
 _KEYS_PER_STEP: Final = 256
 """Keys that a loop handles before it lets other tasks run."""

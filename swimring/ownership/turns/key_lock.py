@@ -11,24 +11,17 @@ A turn usually ends with its call. There are three exceptions:
     ``pure=True``       the turn ends before the commit. Until then, the call is *pipelined*
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import trio
 
 from swimring.policies import OverloadProof
-from swimring.rpc import held_turns, hold_turns, turns_in_context
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from swimring.ownership.activation.activation import Activation
-    from swimring.rpc import IncomingCall
-
+from swimring.rpc import IncomingCall, held_turns, hold_turns, turns_in_context
+lazy from swimring.ownership.activation.activation import Activation
 
 NO_TURN: Final = 0
 """The number of no turn."""

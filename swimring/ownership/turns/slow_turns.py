@@ -1,24 +1,17 @@
 """Logs the handlers that keep other calls of their key waiting."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
 from swimring._internal.key_lines import shell_words
 from swimring._internal.log_throttle import LogThrottle
+from swimring.identity import Key
 from swimring.service import REMINDER_COMMAND
 
-from .key_lock import BLOCK, PASSED_ON
-
-if TYPE_CHECKING:
-    from swimring.identity import Key
-
-    from .key_lock import KeyLock
-
+from .key_lock import BLOCK, PASSED_ON, KeyLock
 
 SLOW_TURN: Final = 2.0
 """Seconds for which a handler may keep others waiting before the log names it."""

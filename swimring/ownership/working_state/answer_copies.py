@@ -10,8 +10,6 @@ convert other objects or compare them by identity, so these stay as they are. Th
 a declared error, which travels by its annotation. Items need no copy: they are encoded before their ``send`` waits.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import marshal
@@ -21,16 +19,13 @@ from contextlib import suppress
 from functools import lru_cache
 from operator import is_
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.codec import round_trip
 from swimring.errors import ProtocolError
-from swimring.service import Reply, argument_hints
+from swimring.service import ErrorTypes, Reply, argument_hints
 
 from .memento import SCALARS, layout_of
-
-if TYPE_CHECKING:
-    from swimring.service import ErrorTypes
 
 PLAIN_CONTAINERS: Final = dict, list, tuple, set
 _PLAIN_TYPES: Final = SCALARS | {dict, list}

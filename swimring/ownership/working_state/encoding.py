@@ -3,21 +3,15 @@
 The ``form`` of a declaration encodes states by their declared type.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring._internal.value_class import value_class
-from swimring.codec import blame_notes
+from swimring.codec import UnknownFields, blame_notes
 from swimring.errors import LocalProtocolError
-from swimring.state import MAX_STATE_BYTES, for_handlers, of_outbox, size_of_reminders
-
-if TYPE_CHECKING:
-    from swimring.codec import UnknownFields
-    from swimring.service import OwnedKeys, ValidState
-    from swimring.state import Reminders
+from swimring.service import OwnedKeys, ValidState
+from swimring.state import MAX_STATE_BYTES, Reminders, for_handlers, of_outbox, size_of_reminders
 
 
 @value_class

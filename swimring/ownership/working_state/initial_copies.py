@@ -7,20 +7,16 @@ A state that has only fields is copied, and the copy differs in nothing else. Bu
 original, as an index or a bound method does. Such a state stays as it was built, and a second key that gets it fails.
 """
 
-from __future__ import annotations
-
 import copy
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.errors import ConfigError
+from swimring.state import StateKey
 
 from .answer_copies import Copier
 from .memento import is_immutable, layout_of
-
-if TYPE_CHECKING:
-    from swimring.state import StateKey
 
 _MAX_PINNED: Final = 64
 

@@ -1,13 +1,9 @@
 """The pauses before a stream is opened again that has broken."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+import random
+from typing import Final
 
 from swimring.service.recipe_interface import Backoff
-
-if TYPE_CHECKING:
-    import random
 
 _FIRST: Final = 0.02
 _LONGEST: Final = 1.0

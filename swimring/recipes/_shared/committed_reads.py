@@ -1,11 +1,8 @@
 """Reads that no crash takes back."""
 
-from __future__ import annotations
+from typing import Any
 
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from swimring import KeyState
+from swimring import KeyState
 
 
 async def commit_read(own: KeyState[Any], *, exists: bool) -> None:

@@ -4,8 +4,6 @@ During a deploy, a value may come from another version of the program, in which 
 leaves that value out and goes on, and the log says so once.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Annotations that are known only when a service is made, because they follow from the type of its values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any
 

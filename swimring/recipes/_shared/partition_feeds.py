@@ -18,11 +18,12 @@ caught up, the log moves to `Feed.logs`, and that partition is *confirmed*. The 
 This module needs Trio. A service imports it only when a node opens its hub, so that clients work without Trio.
 """
 
-from __future__ import annotations
-
+import random
 from collections import Counter
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from types import TracebackType
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -31,15 +32,7 @@ from swimring.service.recipe_interface import is_lasting_refusal, start_clean
 
 from .backoff import JitteredBackoff
 from .topic_filters import FilterTree, partitions_of
-from .topic_log import merge
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import AsyncIterator, Callable
-    from contextlib import AbstractAsyncContextManager
-    from types import TracebackType
-
-    from .topic_log import FeedItem, Line
+from .topic_log import FeedItem, Line, merge
 
 
 class HubItem(NamedTuple):
@@ -49,7 +42,7 @@ class HubItem(NamedTuple):
     item: FeedItem
 
 
-OpenFeed: TypeAlias = "Callable[[int, list[str], Line | None], AbstractAsyncContextManager[AsyncIterator[FeedItem]]]"
+type OpenFeed = Callable[[int, list[str], Line | None], AbstractAsyncContextManager[AsyncIterator[FeedItem]]]
 """Opens the feed of a partition: the items that match the filters and come after the line; None: from here on."""
 
 

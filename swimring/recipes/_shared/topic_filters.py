@@ -5,16 +5,12 @@ any number of further levels, also none. All topics with the same first levels b
 an owner like any other.
 """
 
-from __future__ import annotations
-
+from collections.abc import Hashable, Iterable, KeysView
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 from uuid import UUID
 
 from swimring import to_key
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, KeysView
 
 Name: TypeAlias = str | int | UUID
 

@@ -4,17 +4,12 @@ The recipe has to survive such an error and report it, but must never swallow it
 does not do: a nursery in the user's function can raise both in one group.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from swimring import Caller
 from swimring.service.recipe_interface import single_error
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring import Caller
 
 OF_DECORATORS: Final = "; if a decorator wraps it in a plain `def`, make that wrapper an `async def`"
 """The end of the message for a function that has to be async."""

@@ -13,20 +13,14 @@ A value may become invalid while it is on its way:
 So `put` keeps a value only if no invalidation has arrived since the `get`. Keys are stored and sent as short hashes.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from swimring import Missed, NodeClosed
+from swimring import Missed, NodeClosed, NodeView
 from swimring.service.recipe_interface import start_clean
-
-if TYPE_CHECKING:
-    from swimring import NodeView
-
 
 MOST: Final = 10_000
 """Copies that a node keeps. Beyond them the one that was fetched first goes."""

@@ -4,18 +4,14 @@ A person with two browser tabs has two entries with the same name, but should be
 `AttendanceTable` therefore derives a `Roster` for each place from the entries, and reports whether it has changed.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.recipes._shared.topic_filters import check_length
 
 from .roster import Roster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from collections.abc import Set as AbstractSet
 
 LEVELS: Final = 1_000
 """How many parts of a place's name (``room/7`` has two) are hashed to choose its partition: in effect all of them."""

@@ -8,27 +8,19 @@ A report sends the changed entries over a channel in batches, and the other side
 breaks, the report opens another one and sends all entries again, because the receiver may be a new node.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeAlias
+from types import TracebackType
 
-from swimring import ConnectionLost, HandlerFailed, NodeClosed, SwimringError
+from swimring import Caller, ConnectionLost, HandlerFailed, NodeClosed, OpenChannel, SwimringError
+from swimring.recipes._shared.backoff import JitteredBackoff
 from swimring.service.recipe_interface import is_lasting_refusal
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from contextlib import AbstractAsyncContextManager
-    from types import TracebackType
+from .attendance import Entry
 
-    from swimring import Caller, OpenChannel
-    from swimring.recipes._shared.backoff import JitteredBackoff
-
-    from .attendance import Entry
-
-
-ReportChannel: TypeAlias = "OpenChannel[Entry, bool, None]"
+type ReportChannel = OpenChannel[Entry, bool, None]
 """The channel to a handler that takes entries, and confirms all of them after one that `Entry.is_last`."""
 
 

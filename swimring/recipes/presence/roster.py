@@ -4,15 +4,11 @@ The owner of a place has a roster of it, so has each node with watchers, and so 
 parts: of the whole roster first, then of what has changed. A slow reader skips to the newest values.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import accumulate, islice
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from typing import Final
 
 MAX_CHANGES: Final = 1_000
 """Changes that a roster remembers. A reader that is further behind gets the whole roster."""

@@ -7,20 +7,16 @@ the missed runs are made up for.
 This file reads no clock and starts no task. The time is an argument, so tests can try any date.
 """
 
-from __future__ import annotations
-
 import math
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
 from zoneinfo import ZoneInfo
 
 from swimring import ConfigError, MissingExtra
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MissedRuns = Literal["once", "all", "skip"]
 """What becomes of runs that could not start in time."""

@@ -7,15 +7,10 @@ much. So a separate call changes the filters of an open stream. Its answer and t
 other. The answer therefore says where the change lies: after how many items, and at which position of the log.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from swimring.recipes._shared.topic_filters import FilterTree
-from swimring.recipes._shared.topic_log import FeedItem, Line, last_number
-
-if TYPE_CHECKING:
-    from swimring.recipes._shared.topic_log import TopicLog
+from swimring.recipes._shared.topic_log import FeedItem, Line, TopicLog, last_number
 
 Changed: TypeAlias = tuple[int, Line]
 """How many items a feed has had with its former filters, and the position in the log from which the new ones hold."""

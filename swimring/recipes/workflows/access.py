@@ -9,21 +9,14 @@ stores as its ``starter``.
 - Otherwise the parameters that the workflow does have must match. If it has none of them, access is refused.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeAlias
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
-
-from swimring import Serializer, SwimringError
+from swimring import Request, Serializer, SwimringError
 
 from .errors import NoSuchRun
 from .operations.signatures import signature_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from swimring import Request
-
-    from .run_state import RunState
+from .run_state import RunState
 
 Given: TypeAlias = dict[str, Any] | None
 """The values of ``given`` as wire values; empty for routes without ``given``, and None for nodes and clients."""

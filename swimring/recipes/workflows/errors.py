@@ -1,22 +1,16 @@
 """The errors of workflow runs, and helpers that rebuild a stored error or describe one for an operator."""
 
-from __future__ import annotations
-
 import traceback
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
-from swimring import HandlerFailed, SwimringError
+from swimring import Endpoint, HandlerFailed, Service, SwimringError
 from swimring.service.recipe_interface import with_foreign_text
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from types import FrameType
-
-    from swimring import Endpoint, Service
-
-    from .pending import Outcome
+from .pending import Outcome
 
 _MAX_TEXT: Final = 400
 

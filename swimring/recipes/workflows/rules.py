@@ -1,14 +1,9 @@
 """The options of one `Workflows` service, and the decision whether an error is expected or a mistake."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from swimring import Service
 from swimring.service.recipe_interface import leaves_of
-
-if TYPE_CHECKING:
-    from swimring import Service
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

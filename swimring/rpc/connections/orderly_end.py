@@ -10,17 +10,13 @@ pings ahead of time, whenever it gets idle. That pong is a *confirmation*: until
 closing would cost the peer nothing.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from swimring.calls import CallConnection, SessionStream, Writer
 from swimring.mux.flow_control import CAUGHT_UP
-
-if TYPE_CHECKING:
-    from swimring.calls import CallConnection, SessionStream, Writer
 
 _CONFIRM_WITHIN: Final = 2.0
 """Seconds of silence after which a drain stops waiting for a peer that has all bytes of its calls and streams."""

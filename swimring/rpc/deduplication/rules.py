@@ -23,23 +23,16 @@ of an attempt that has made too many calls, or that saves its progress and has r
 notes, and its rule is `plan_after_error`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from swimring._internal.call_id import is_of_attempt
+from swimring._internal.call_id import CallId, is_of_attempt
 from swimring._internal.error_codes import is_deadlock
 from swimring.calls import is_forgotten
 from swimring.codec import encode
-from swimring.errors import HandlerFailed
-from swimring.state import KEPT_FOR, RECEIPTS_LAST, Outcome
-
-if TYPE_CHECKING:
-    from swimring._internal.call_id import CallId
-    from swimring.errors import CallError
-    from swimring.state import Note
+from swimring.errors import CallError, HandlerFailed
+from swimring.state import KEPT_FOR, RECEIPTS_LAST, Note, Outcome
 
 OLDEST_AGE: Final = RECEIPTS_LAST - KEPT_FOR
 """The greatest age that the owner surely does not refuse as too old.

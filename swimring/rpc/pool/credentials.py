@@ -6,29 +6,23 @@ from it, for TLS without files. A *guest* lacks the secret, and is admitted by i
 Invariant: no connection outlives the key or the authority that has admitted it by more than `_CALLS_IN_FLIGHT`.
 """
 
-from __future__ import annotations
-
 import logging
+import ssl
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.value_class import value_class
 from swimring.access import PeerRights
-from swimring.mux import GoAwayCode, HelloRefused, RefusalCode
+from swimring.certificates import Certificates
+from swimring.identity import Address, NodeId
+from swimring.mux import GoAwayCode, HelloRefused, RefusalCode, Secret
 from swimring.net import TlsStream
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable, Collection
-
-    from swimring.certificates import Certificates
-    from swimring.certificates.derived_certificates import DerivedCertificates
-    from swimring.identity import Address, NodeId
-    from swimring.mux import Secret
-    from swimring.rpc.connections.connection import Connection
-    from swimring.swim import Member
+from swimring.rpc.connections.connection import Connection
+from swimring.swim import Member
+lazy from swimring.certificates.derived_certificates import DerivedCertificates
 
 _CALLS_ON_THE_WAY: Final = 1.0
 """Seconds for which a connection still accepts calls after its secret or certificate was revoked."""

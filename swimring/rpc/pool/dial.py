@@ -4,33 +4,27 @@ Invariant: a name has at most one dial in flight, and each dial is *settled* onc
 settled when it fails, when the pool gives it up, or when the peer is connected by whichever side.
 """
 
-from __future__ import annotations
-
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
+from swimring._internal.error_codes import ErrorCode
+from swimring.certificates import Certificates
 from swimring.certificates.settings import are_credentials_refused
+from swimring.identity import Address
 from swimring.mux import Limits, RefusalCode
-from swimring.net import dial_tls
+from swimring.net import Network, dial_tls
+from swimring.policies import DialBackoff
+from swimring.rpc.connections.connection import Connection
+from swimring.swim import Member
+lazy from swimring.certificates.derived_certificates import DerivedCertificates
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring._internal.error_codes import ErrorCode
-    from swimring.certificates import Certificates
-    from swimring.certificates.derived_certificates import DerivedCertificates
-    from swimring.identity import Address
-    from swimring.net import Network
-    from swimring.policies import DialBackoff
-    from swimring.rpc.connections.connection import Connection
-    from swimring.swim import Member
-
-    from .credentials import Credentials
-    from .dial_queue import DialQueue
+from .credentials import Credentials
+from .dial_queue import DialQueue
 
 _BLOCKED_AFTER: Final = 10.0
 """Seconds of failed dials after which a member is logged. One that has crashed is suspect by then, and is not."""

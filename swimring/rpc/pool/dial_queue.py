@@ -14,20 +14,16 @@ for a while: briefly until the peer's kernel has answered, which it does under a
 handshake.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
+import random
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable
 
 AT_ONCE: Final = 4
 LATE_FROM: Final = 0.1

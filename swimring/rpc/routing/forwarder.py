@@ -9,35 +9,25 @@ Each node that a call passes counts as a *hop*, and `MAX_HOPS` ends a circle amo
 forwarded call only the routing header is read and changed. The body and the answer pass as they are.
 """
 
-from __future__ import annotations
-
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.calls import ActiveSpan, NodeSelection
+from swimring.calls import ActiveSpan, ForwardedReply, NodeSelection
 from swimring.calls.balancing.node_selection import Rotations
 from swimring.errors import ConnectionLost, Moved, NotOwner
+from swimring.identity import Key
 from swimring.instrument import Instrument, Instruments
-from swimring.mux import decode_failure
+from swimring.mux import CallHeader, decode_failure
 from swimring.policies import MAX_HOPS
-from swimring.rpc.incoming.inbound_calls import handler_span
+from swimring.rpc.incoming.inbound_calls import IncomingCall, handler_span
 from swimring.rpc.incoming.load_shedding import DIRECT
+from swimring.rpc.pool.connection_pool import Peer, Pool
 from swimring.rpc.workers.event_loop import TRIO
-from swimring.swim import records_to_wire
+from swimring.swim import Member, records_to_wire
 from swimring.tracing import Trace, enter_trace
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.calls import ForwardedReply
-    from swimring.identity import Key
-    from swimring.mux import CallHeader
-    from swimring.placement import Rebalancer
-    from swimring.rpc.incoming.inbound_calls import IncomingCall
-    from swimring.rpc.pool.connection_pool import Peer, Pool
-    from swimring.swim import Member
+lazy from swimring.placement import Rebalancer
 
 
 def refuse_unless_owner(view: Rebalancer, me: str, header: CallHeader | IncomingCall) -> None:

@@ -14,18 +14,18 @@ short cuts, and for good if Trio does not behave as they expect.
 Invariant: no short cut is used before `_ShortCuts.take_if_sound` has checked it against the installed Trio.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Literal
+from os import PathLike
+from typing import Any, Final, Literal
 
 import trio
 from trio.lowlevel import Abort, current_task, reschedule, wait_task_rescheduled
 
 from swimring._internal.fallbacks import note_fallback
-from swimring.calls import EventLoop
+from swimring.calls import EventLoop, Parked
 from swimring.calls.streams.stream_sources import ThreadedFile
 from swimring.calls.tasks.call_scopes import scopes_around
 from swimring.calls.tasks.task_beside import wait_parent_ended
@@ -33,12 +33,6 @@ from swimring.containment import is_task_cancelled
 from swimring.net.threads import threads_for
 
 from .held_turns import held_turns, hold_turns
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from os import PathLike
-
-    from swimring.calls import Parked
 
 
 class Wakeup:

@@ -6,18 +6,14 @@ damaged worker leaves the queue as if its handler waited, and ends before it beg
 the mistake, and sends the answer if that has not left.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Coroutine, Sized
+from typing import Any, Protocol
 
 import trio
 
+from swimring.policies import AdmissionQueue, OverloadProof
+
 from .event_loop import SHORT_CUTS
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sized
-
-    from swimring.policies import AdmissionQueue, OverloadProof
 
 
 class Job(Protocol):

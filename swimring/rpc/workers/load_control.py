@@ -5,18 +5,13 @@ lets a call begin. It has the node's settings, and a `HandlerLoad` for each hand
 `load_shedding` does the refusing.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Mapping
+from typing import Final
 
 from swimring._internal.log_throttle import LogThrottle
+from swimring.identity import Key
 from swimring.policies import HandlerLoad
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from swimring.identity import Key
 
 MAX_HANDLERS: Final = 1024
 """Pairs of service and command whose load is measured. Callers choose the commands of a default handler."""

@@ -10,8 +10,6 @@ while.
 Invariant: no slot is free while a task waits. A slot that is released passes straight to the next waiter.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import NamedTuple

@@ -7,15 +7,11 @@ coroutine that waits yields a *trap*, the value that asks Trio's scheduler to su
 Invariant: Trio gets each trap once, and before the next step. Traps and their outcomes are passed on unread.
 """
 
-from __future__ import annotations
-
+import types
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    import types
-    from collections.abc import Callable, Coroutine, Generator
-    from contextvars import Context
+from typing import Any
 
 
 def run_first_step(coroutine: Coroutine[Any, Any, None], context: Context) -> StartedCoroutine | None:

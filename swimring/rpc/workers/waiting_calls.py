@@ -4,14 +4,11 @@ A walk through the node's tasks would find them too, but would pass each open st
 are listed here, and only from their first wait on.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import islice
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from trio.lowlevel import Task
+from trio.lowlevel import Task
 
 HandlerName: TypeAlias = tuple[str, str]
 """A service and a command."""

@@ -4,25 +4,18 @@ Invariant: each key that has begun and has no outcome is either in a batch, or i
 at most ``at_once``, and the next keys leave as soon as any of them has ended.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-from swimring.calls import NO_VALUE, send_batches
+from swimring.calls import NO_VALUE, Batch, CallSender, EventLoop, Nursery, OutgoingCall, send_batches
 from swimring.errors import HandlerFailed
+from swimring.identity import KeyLike
 from swimring.service.handlers.declared_errors import raise_as_declared
-from swimring.service.handlers.endpoint import KeyResult
+from swimring.service.handlers.endpoint import Endpoint, KeyResult
 
 from .typed_calls import load_result
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from swimring.calls import Batch, CallSender, EventLoop, Nursery, OutgoingCall
-    from swimring.identity import KeyLike
-    from swimring.service.handlers.endpoint import Endpoint
 
 
 class BatchedCalls[K: KeyLike, R]:

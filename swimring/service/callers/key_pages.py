@@ -4,24 +4,18 @@ A service may have millions of keys. So the caller asks for one page at a time, 
 before. No node keeps a cursor, and any node can answer for the next page.
 """
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring._internal.key_lines import to_key
 from swimring.errors import ConfigError
-from swimring.identity import key_bytes
+from swimring.identity import Key, KeyLike, key_bytes
 from swimring.service.builtin_api import collect_keys, send
 from swimring.service.keys.keyed_state import OwnedKeys
+from swimring.service.service import Service
 
 from .paged_items import PagedItems
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from swimring.identity import Key, KeyLike
-    from swimring.service.service import Service
 
 
 def list_keys(

@@ -1,19 +1,13 @@
 """An iterator over items that are fetched in pages."""
 
-from __future__ import annotations
-
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import cached_property
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from swimring.calls import EventLoop
 from swimring.calls.tasks.fair_queue import FairLock
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from swimring.calls import EventLoop
 
 
 class PagedItems[T](AsyncGenerator[T]):

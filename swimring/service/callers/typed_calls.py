@@ -7,26 +7,17 @@ is the interface that these classes need. An `OpenCallHandle` is one attempt on 
 wraps such attempts, so that a call can go on at another node.
 """
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
-
-from swimring.calls import OpenCallHandle
+from swimring.calls import CallSender, OpenCallHandle, OutgoingCall
 from swimring.calls.routing.movable_call import MovableCall
+from swimring.calls.streams.item_stream import ByteStream
 from swimring.errors import CallError, HandlerFailed, InvalidResult
-from swimring.service.handlers.declared_errors import raise_as_declared
-from swimring.service.handlers.endpoint import ResultEndpoint
-from swimring.service.handlers.open_calls import ChannelCall, ItemsCall, TypedCall
+from swimring.service.handlers.declared_errors import ErrorTypes, raise_as_declared
+from swimring.service.handlers.endpoint import BaseEndpoint, Endpoint, ResultEndpoint
+from swimring.service.handlers.open_calls import ChannelCall, ItemsCall, OpenedCall, TypedCall
 from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, StreamingEndpoint
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.calls import CallSender, OutgoingCall
-    from swimring.calls.streams.item_stream import ByteStream
-    from swimring.service.handlers.declared_errors import ErrorTypes
-    from swimring.service.handlers.endpoint import BaseEndpoint, Endpoint
-    from swimring.service.handlers.open_calls import OpenedCall
 
 
 class _AsDeclared:

@@ -5,19 +5,14 @@ cluster, as with ``swimring config set rate/shop 100``, and `read_limit_override
 checks them. `swimring.node.requests.service_limits` enforces them.
 """
 
-from __future__ import annotations
-
 import math
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
 from swimring.identity import check_name
 from swimring.policies import Rate
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,8 +4,6 @@ A program declares one with `Service.gauge`. A node calls it whenever its statis
 dashboard or ``swimring top``. A gauge that fails must not take the other numbers with it.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

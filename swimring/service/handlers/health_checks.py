@@ -4,12 +4,10 @@ A node runs them at intervals, and while one fails it may withdraw the service, 
 `swimring.node.services.health_checks` does that.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
-from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, Final, TypeAlias
 
 from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.signatures import signature_of
@@ -18,9 +16,6 @@ from swimring._internal.wrapped_functions import refuse_plain_wrapper
 from swimring.errors import ConfigError
 
 from .endpoint import NodeView
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CheckFunction: TypeAlias = Callable[[NodeView], Coroutine[Any, Any, object]]
 """An async function that takes the node. It fails by raising, or by returning False."""

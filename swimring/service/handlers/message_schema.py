@@ -6,16 +6,16 @@ is declared, and not at its first call, and refuses references to other document
 network.
 """
 
-from __future__ import annotations
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
-from typing import TYPE_CHECKING, Any, Final
+lazy from referencing import Registry  # comes with jsonschema
+lazy from referencing.exceptions import Unresolvable
+lazy from referencing.jsonschema import specification_with
 
 from swimring.codec import JsonSchema, ShapeError, json_form, show
 from swimring.codec.values.validator import quoting
 from swimring.errors import ConfigError, MissingExtra
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 _SHOWN: Final = 120
 _REFERENCES: Final = ("$ref", "$dynamicRef")
@@ -51,9 +51,6 @@ class MessageSchema:
         self._errors = kind(self.source).iter_errors
 
     def _check_references(self, dialect: str, setting: str) -> None:
-        from referencing import Registry  # noqa: PLC0415 - comes with jsonschema
-        from referencing.exceptions import Unresolvable  # noqa: PLC0415
-        from referencing.jsonschema import specification_with  # noqa: PLC0415
 
         root = specification_with(dialect).create_resource(self.source)
         left = [(root, Registry().resolver_with_root(root))]

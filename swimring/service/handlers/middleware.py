@@ -4,12 +4,10 @@ Each one is a coroutine that gets the request and the rest of the chain. It runs
 walked with one small object for each function, so a service without middleware pays nothing.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from swimring._internal.signatures import signature_of
 from swimring._internal.wrapped_functions import refuse_plain_wrapper
@@ -18,8 +16,7 @@ from swimring.errors import ConfigError
 
 from .endpoint import Request
 
-if TYPE_CHECKING:
-    Handle: TypeAlias = Callable[[Request], Awaitable[object]]
+type Handle = Callable[[Request], Awaitable[object]]
 
 
 class CallNext(Protocol):

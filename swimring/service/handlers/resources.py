@@ -4,8 +4,6 @@ A `Resource` is declared once, with the service, and opened once by each node. I
 under which a node keeps what it has opened. So several nodes in one process do not meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, cast

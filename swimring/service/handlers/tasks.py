@@ -3,8 +3,6 @@
 Each node that offers the service runs them in the background: see `swimring.node.services.service_tasks`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import partial

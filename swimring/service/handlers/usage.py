@@ -1,15 +1,10 @@
 """Errors for arguments that do not fit a method, with the way to write it."""
 
-from __future__ import annotations
-
 import inspect
+from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def written_as[**P, R](usage: str) -> Callable[[Callable[P, R]], Callable[P, R]]:

@@ -1,15 +1,11 @@
 """The declaration of a live object for each open key. `swimring.ownership` enters and leaves it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, cast
 
 from swimring.errors import ConfigError
 from swimring.service.resource_openers import ResourceReplacement, check_opener
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from contextlib import AbstractAsyncContextManager
 
 
 class KeyResource[T]:

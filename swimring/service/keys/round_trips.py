@@ -6,20 +6,16 @@ Invariant: a comparison changes nothing in a simulation. A load may run construc
 or ids from a counter. So a simulation postpones the load of a type with code of the program until its end.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.codec import runs_program_code
 from swimring.codec.classes.field_warnings import warn_of_changed
 from swimring.codec.strict_comparison import Part, StrictComparison, take_apart
 from swimring.errors import LocalProtocolError
 from swimring.state import MAX_STATE_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 # Comparisons are paid for in bytes of state, from a token bucket for each type.
 _FIRST_CREDIT: Final = 4096

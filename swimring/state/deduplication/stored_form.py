@@ -26,8 +26,6 @@ counts them back from the moment of its reading. That makes all answers younger 
 are refused than necessary, and none runs twice.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from typing import Any, Final, NamedTuple

@@ -21,24 +21,18 @@ of ids, so keys spread evenly, and records lie beside their row. Keys, places an
 because MongoDB sorts binary values by their length first. Times are seconds since 1970.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from pymongo import IndexModel
 
 from swimring.identity import Fence
+from swimring.state import RecordEdit, StateKey
 from swimring.storage.builtin import ExistingOrDue
-from swimring.storage.interface import Due, Ended, Existing, Row
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.state import RecordEdit, StateKey
-    from swimring.storage.interface import Save, Selection
+from swimring.storage.interface import Due, Ended, Existing, Row, Save, Selection
 
 Document: TypeAlias = dict[str, Any]
 

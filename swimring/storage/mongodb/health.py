@@ -5,14 +5,9 @@ the driver simply waits, and a caller would see only a timeout: `cause_of_silenc
 warns in advance of a set-up that would not survive the loss of one server.
 """
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from .database import explain
-
-if TYPE_CHECKING:
-    from .database import Database
+from .database import Database, explain
 
 OWN_DATABASES: Final = {
     "local": "MongoDB never replicates the database local, so an election loses all keys",

@@ -6,22 +6,17 @@ shard that hangs apart from the others. The router finds each document anyway, s
 wrong.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bson import MaxKey, MinKey
 from pymongo.errors import OperationFailure
 
 from swimring.errors import ConfigError
 
-from .database import NOT_ALLOWED
-
-if TYPE_CHECKING:
-    from .database import Database
+from .database import NOT_ALLOWED, Database
 
 _SHARD_KEY: Final = {"_id": 1}
 _ADVICE: Final = (

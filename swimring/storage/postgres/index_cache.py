@@ -1,17 +1,12 @@
 """Lets the scans of all services share the look-up of an index, which costs the server far more than an idle scan."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
 
 import trio
 
 from swimring.errors import StorageError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.storage.sql import LateIndex
+from swimring.storage.sql import LateIndex
 
 TRUSTED_FOR: Final = 60.0
 """Seconds for which an index that was found is not looked up again. If it is dropped, scans are only slower."""

@@ -8,20 +8,15 @@ So a reader that has waited for `READ_AGAIN_AFTER` reads anyway, which does no h
 the interpreter lock meanwhile, so a silent server would stop all threads of the process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psycopg
 from psycopg import pq
+from psycopg.abc import PQGen
+from psycopg.pq.abc import PGconn
 from psycopg.waiting import Ready
-
-if TYPE_CHECKING:
-    from psycopg.abc import PQGen
-    from psycopg.pq.abc import PGconn
-
 
 READ_AGAIN_AFTER: Final = 0.05
 _READS_WHOLE_RECORDS_FROM: Final = 18_00_06

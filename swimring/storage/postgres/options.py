@@ -8,13 +8,12 @@ A URL may name several hosts. `split_by_address` makes one set of options for ea
 them one by one, each with its own time limit.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import psycopg
 from psycopg import pq
@@ -22,9 +21,6 @@ from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
 
 from swimring._internal.passwords import hide_password
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 Options: TypeAlias = dict[str, Any]
 

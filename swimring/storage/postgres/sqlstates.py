@@ -5,27 +5,21 @@ the code into its message after ``PQsetErrorVerbosity``, which psycopg does not 
 the node connects once more, and calls that function through ctypes.
 """
 
-from __future__ import annotations
-
 import ctypes
 import re
 import selectors
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 from psycopg import pq
 from psycopg.conninfo import make_conninfo
+from psycopg.pq.abc import PGconn
 
 from swimring._internal.failure_codes import FailureCode
 
-from .options import is_refusal
-
-if TYPE_CHECKING:
-    from psycopg.pq.abc import PGconn
-
-    from .options import Options
+from .options import Options, is_refusal
 
 FAILURE_CODES: Final = {
     "25006": FailureCode.READ_ONLY,

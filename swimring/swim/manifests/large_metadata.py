@@ -1,16 +1,15 @@
 """The two forms of large metadata. `LargeMetadata` computes its brief form, and `expand` is the inverse."""
 
-from __future__ import annotations
-
 import enum
 import functools
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swimring.codec import encode
 from swimring.errors import ConfigError
-from swimring.swim.member import LARGE_METADATA_LIMIT, Metadata, further_with_item, further_with_state, shared
+from swimring.swim.member import LARGE_METADATA_LIMIT, Member, Metadata, further_with_item, further_with_state, shared
 from swimring.swim.service_tags import (
     GATHERING_TAG,
     HANDOFF_TAG,
@@ -30,11 +29,6 @@ from .manifest import (
     read_manifest,
     read_reference,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from swimring.swim.member import Member
 
 _SPACE: Final = 360
 """Bytes of the brief form for marks and labels. All its other parts fit into the rest of its 512 bytes."""

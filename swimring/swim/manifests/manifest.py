@@ -1,18 +1,14 @@
 """A `Manifest`, and the `Reference` by which a brief form names its manifests."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swimring.codec import decode, encode
 from swimring.errors import RemoteProtocolError
 from swimring.swim.member import LARGE_METADATA_LIMIT, array, name_from
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 DIGEST_SIZE: Final = 16
 MAX_SERVICES: Final = 1400

@@ -1,18 +1,12 @@
 """Lists of records in calls. Their reader computes rings from them at once, so a list brings its manifests along."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
 from swimring.swim.member import Member
 
 from .large_metadata import expand, manifests_of
-from .manifest import manifests_from
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from .manifest import Manifest
+from .manifest import Manifest, manifests_from
 
 MANIFEST_BYTES: Final = 128 * 1024
 """Bytes of manifests in one list, which has to fit a message beside its other contents."""

@@ -6,26 +6,22 @@ the test and names the reason.
 A *sweep* runs a test under many seeds. A *tunnel* carries calls through a third node while the direct link is broken.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Protocol
 
-from typing import TYPE_CHECKING, Any, Protocol
+lazy from swimring._internal.durations import Duration
+lazy from swimring.identity import KeyLike
+lazy from swimring.service import Middleware, ResourceReplacement, Service
+lazy from swimring.swim import Profile
+lazy from swimring.testing.simulated.sim_cluster import Invariant
+lazy from swimring.testing.world.network.packet_faults import Fault
+lazy from swimring.testing.world.storage.disk import DiskFault
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from swimring._internal.durations import Duration
-    from swimring.identity import KeyLike
-    from swimring.service import Middleware, ResourceReplacement, Service
-    from swimring.swim import Profile
-    from swimring.testing.simulated.sim_cluster import Invariant
-    from swimring.testing.world.network.packet_faults import Fault
-    from swimring.testing.world.storage.disk import DiskFault
-
-    from .cluster_faults import FaultBlock
-    from .cluster_node import Beside, ClusterNode, Nodes
-    from .fault_plans import FaultKind, FaultStep
-    from .load import Action, Check, Load
+lazy from .cluster_faults import FaultBlock
+lazy from .cluster_node import Beside, ClusterNode, Nodes
+lazy from .fault_plans import FaultKind, FaultStep
+lazy from .load import Action, Check, Load
 
 
 class Cluster(Protocol):

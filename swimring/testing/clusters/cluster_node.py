@@ -1,23 +1,17 @@
 """The interface of one node of a test cluster, be it simulated or a process."""
 
-from __future__ import annotations
-
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, SupportsInt, TypeAlias
 
 from swimring.errors import ConfigError
+from swimring.identity import KeyLike
 from swimring.node import Node
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-
-    from swimring.identity import KeyLike
-    from swimring.service import Service
+from swimring.service import Service
 
 NAME_IN_BOTH_WORLDS: Final = "simulated"
 """The default name of a simulated cluster, and of one of processes that has its faults."""
 
-Beside: TypeAlias = "Callable[[Node], Awaitable[None]]"
+type Beside = Callable[[Node], Awaitable[None]]
 """An async function that runs beside a node from its join until it leaves. It ends with the process of the node."""
 
 

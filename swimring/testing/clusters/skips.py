@@ -1,8 +1,8 @@
 """What only one kind of cluster offers. A test that asks the other kind for it is skipped, with the reason."""
 
-from __future__ import annotations
-
 from typing import Final, NoReturn
+
+lazy import pytest  # clusters work without pytest
 
 from .cluster_node import no_such_attribute
 
@@ -60,8 +60,6 @@ def skip_on_processes(what: str, *, because: str = "") -> NoReturn:
 
 def skip(reason: str) -> NoReturn:
     """Skip the running test in a way that the summary of the plugin counts."""
-    import pytest  # noqa: PLC0415 - clusters work without pytest
-
     error = pytest.skip.Exception(reason)
     setattr(error, _OURS, True)
     raise error

@@ -19,27 +19,19 @@ test. A read is no point if:
 - the previous read is more than `_CLOSE_WITHIN` ago, or the test has read the clock since and may compare with it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Hashable
+from typing import Final, NamedTuple
 
 import trio
 
-from swimring.testing.world.runtime.fault_points import name_lines
+from swimring.testing.world.runtime.fault_points import Lines, name_lines
 from swimring.testing.world.runtime.task_gate import current_host
 
 from .durations_in_source import calculates_durations
 from .search.faults import CLOCK
-from .search.script import NO_ANSWER, Action, Site
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from swimring.testing.world.runtime.fault_points import Lines
-
-    from .injector import Injector
-    from .run_state import RunState
-    from .search.script import Step
+from .search.script import NO_ANSWER, Action, Site, Step
+lazy from .injector import Injector
+lazy from .run_state import RunState
 
 _CLOSE_WITHIN: Final = 0.25
 """Seconds. The clocks of real machines differ by that much, and tests of expiry leave a wider margin."""

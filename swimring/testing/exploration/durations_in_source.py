@@ -8,23 +8,17 @@ source is searched for arithmetic. In doubt the answer is "a duration".
 function that the program runs, in any file, and turns the failure into a warning.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import linecache
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from types import CodeType, FrameType
 
 from swimring.testing.world.runtime.call_sites import Origin, origin_of
 from swimring.testing.world.runtime.task_gate import current_host
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import CodeType, FrameType
-
-    from swimring.testing.world.runtime.fault_points import Lines
+lazy from swimring.testing.world.runtime.fault_points import Lines
 
 
 class ArithmeticWatch:

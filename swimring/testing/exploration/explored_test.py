@@ -6,23 +6,15 @@ the test; a failed extra trial, which is judged more harshly, only warns. `Searc
 file gives it the function that does.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from .durations_in_source import ArithmeticWatch
 from .logged_warnings import LoggedWarnings
 from .search.findings import Finding
-from .search.trial_loop import NoVerdict, Search, record_script
-from .trials import TrialRun
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from .search.runs import Run, Trial
-    from .search.trial_loop import Result
-    from .trials import RunTest
+from .search.runs import Run, Trial
+from .search.trial_loop import NoVerdict, Result, Search, record_script
+from .trials import RunTest, TrialRun
 
 
 def run_trial(run_test: RunTest, trial: Trial) -> Run:

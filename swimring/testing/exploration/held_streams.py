@@ -11,14 +11,11 @@ The control run cuts a stream as late as it can, before the test's next request.
 so excuse a handler that confirms a change before it has saved it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
-if TYPE_CHECKING:
-    from .search.runs import CopiedWaits
+lazy from .search.runs import CopiedWaits
 
 _HANDLERS_END_WITHIN: Final = 0.1
 """Seconds in which a cancellation reaches the handler of a stream."""

@@ -4,20 +4,13 @@ That other key has the same reminder, so under load the two can wait for each ot
 messages at the same moment. So, as in a checker of lock order, one call is reported without any cycle.
 """
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
+from swimring.calls import OutgoingCall
 from swimring.rpc import held_turns
-from swimring.testing.world.runtime.fault_points import describe_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from swimring.calls import OutgoingCall
-    from swimring.service import Service
-    from swimring.testing.world.runtime.fault_points import Lines
+from swimring.service import Service
+from swimring.testing.world.runtime.fault_points import Lines, describe_lines
 
 
 def describe_jam(call: OutgoingCall, lines: Lines, services: Iterable[Service]) -> str:

@@ -10,27 +10,23 @@ This finds a handler that does not clean up after a broken stream. If it has not
 gets no item. If its state still says that the client is connected, the second call may be refused.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swimring.errors import ConnectionLost, StreamReset
 from swimring.mux import ITEMS
-
-if TYPE_CHECKING:
-    from swimring.calls import OutgoingCall
-    from swimring.rpc.routing.call_router import NodeRouter
+lazy from swimring.calls import OutgoingCall
+lazy from swimring.rpc.routing.call_router import NodeRouter
 
 
 @dataclass(slots=True, kw_only=True)
 class OwnStream:
     """One call that the test holds open."""
 
-    router: NodeRouter
-    call: OutgoingCall
+    router: "(NodeRouter)"  # noqa: UP037 - or the class loads it
+    call: "(OutgoingCall)"  # noqa: UP037 - or the class loads it
     """A copy that has not been sent."""
     opened: float
     closed: float = -math.inf

@@ -4,27 +4,23 @@ An exploration leaves the test's HTTP client alone: it cannot know which request
 server what a verdict needs: the error behind a status 500, and which WebSockets and event streams are open.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import trio
+lazy from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from swimring.testing.world.runtime.task_gate import current_host
 
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
-    from .run_state import RunState
+lazy from .run_state import RunState
 
 
 @dataclass(slots=True, kw_only=True)
 class _Request:
     """One request. It is a `HeldStream` once it has become a WebSocket or an event stream."""
 
-    run: RunState
+    run: "(RunState)"  # noqa: UP037 - or the class loads it
     host: str | None = field(default_factory=current_host)
     began: float = field(default_factory=trio.current_time)
     route: trio.CancelScope = field(default_factory=trio.CancelScope)

@@ -4,24 +4,18 @@ The run without faults only listens while the test reads. A run that overlaps th
 two, reads all items first, and then plays an answer to the test. So the test can be held and prompted as at any call.
 """
 
-from __future__ import annotations
-
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from swimring.mux import ITEMS, VERSIONS, ItemReader, pack_item, read_item
+lazy from swimring.calls import OutgoingCall, SessionStream
+lazy from swimring.rpc.routing.call_router import NodeRouter
 
 from .search.answers import CallResult
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.calls import OutgoingCall, SessionStream
-    from swimring.rpc.routing.call_router import NodeRouter
-
-    from .search.script import Step
+lazy from .search.script import Step
 
 
 @contextmanager

@@ -12,22 +12,16 @@ the one call or key that most surely points to it, and lists by time the events 
 A load may *check* afterwards that an acknowledged call has had its effect, and the call is *lost* if not.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from swimring.errors import CallError
-from swimring.testing.clusters.load import Outcome, records_of
+from swimring.testing.clusters.load import Load, Outcome, Record, records_of
 from swimring.testing.histories.linearizability import NotLinearizable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from swimring.testing.clusters.load import Load, Record
-    from swimring.testing.world.runtime.call_log import CallEvent, CallLog
-    from swimring.testing.world.runtime.history import History
+from swimring.testing.world.runtime.call_log import CallEvent, CallLog
+lazy from swimring.testing.world.runtime.history import History
 
 MOST_LINES: Final = 24
 _MOST_KEYS: Final = 3

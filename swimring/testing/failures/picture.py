@@ -6,20 +6,15 @@ life with the calls on it, and then the node's events. Rings mark the *blamed* c
 All text passes `html.escape`, and the script only copies text, so names and errors of users stay text.
 """
 
-from __future__ import annotations
-
 import math
 import reprlib
+from collections.abc import Iterable, Iterator
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.testing.clusters.load import Outcome, records_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from swimring.testing.histories.linearizability import NotLinearizable
-    from swimring.testing.simulated.sim_cluster import SimCluster
+from swimring.testing.histories.linearizability import NotLinearizable
+lazy from swimring.testing.simulated.sim_cluster import SimCluster
 
 _LANE: Final = 56
 """The height of a lane in pixels. The other vertical offsets in this file are pixels within a lane."""

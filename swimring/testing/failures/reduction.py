@@ -17,17 +17,12 @@ Each key of the mark ``swimring_order`` names tasks that are ready together. Its
 that they are ready together, run them in order number 1. Both count from 0, and order 0 is that of creation.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.world.runtime.task_order import decisions_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
 
 _SHORTEST: Final = 0.1
 """Seconds below which a step is not halved."""

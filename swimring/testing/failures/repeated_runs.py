@@ -6,22 +6,18 @@ delivered packets and the steps of tasks, and the lines of the user's code that 
 first event that differs, and the line that has most likely caused it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import linecache
 import sys
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterator, Sequence
+from types import CodeType, FrameType
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import trio
 
 from swimring.testing.world.runtime.call_sites import Origin, origin_of
 from swimring.testing.world.runtime.task_order import name_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from types import CodeType, FrameType
 
 Event: TypeAlias = tuple[float, str, bytes]
 """A virtual time, what happened, and the bytes that were delivered."""

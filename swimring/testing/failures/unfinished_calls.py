@@ -4,18 +4,13 @@ A test that hangs fails with a bare ``TooSlowError`` in its own line, while the 
 report lists the calls that had just passed their deadline, and those that were still open, each with its line of code.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from swimring.builtin import NAMESPACE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.identity import Key
-    from swimring.testing.world.runtime.call_log import CallLog
+from swimring.identity import Key
+lazy from swimring.testing.world.runtime.call_log import CallLog
 
 _MOST_CALLS: Final = 8
 _MOST_LOCATIONS: Final = 4

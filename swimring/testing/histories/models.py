@@ -6,16 +6,12 @@ state must not be None, and a single value is wrapped in a tuple. The search rem
 which is why they need a hash.
 """
 
-from __future__ import annotations
-
 import enum
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
+from collections.abc import Hashable
+from typing import Any, ClassVar, Final, NamedTuple
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
 
 
 class _Unknown(enum.Enum):

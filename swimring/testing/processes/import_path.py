@@ -5,20 +5,16 @@ and the name of the object. A `Service` does not know the variable that holds it
 modules for it. pytest imports test files in ways that a child cannot repeat by name, so the path has the file as well.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys
 from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from types import ModuleType
+from typing import Any, Self
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from types import ModuleType
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

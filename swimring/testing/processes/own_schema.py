@@ -6,12 +6,11 @@ The nodes reach the server through the test's proxy for network faults, the rela
 connect past that proxy is refused or overridden.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, unquote
 
 import trio
@@ -23,9 +22,6 @@ from swimring.storage.location import require_driver
 from swimring.storage.mongodb.url import MongoUrl
 
 from .server_urls import ServerUrl
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 @asynccontextmanager

@@ -7,8 +7,6 @@ The child opens its node, and reports to the test that it serves. At SIGTERM it 
 test's process ends first, the child ends at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -16,8 +14,9 @@ import os
 import signal
 import sys
 import traceback
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 import trio
 
@@ -25,8 +24,8 @@ from swimring._internal.hidden_errors import is_assertion
 from swimring._internal.nested_errors import leaves_of
 from swimring.certificates import TlsMode, TlsSettings
 from swimring.net.platforms import empty_standard_input
-from swimring.node import ServingInfo, open_node, open_parent_channel, wiring_of
-from swimring.service import running_node
+from swimring.node import Node, ServingInfo, open_node, open_parent_channel, wiring_of
+from swimring.service import Service, running_node
 from swimring.swim import Profile
 from swimring.testing.clusters.web_setup import bind_real, serving_web
 from swimring.testing.world.runtime.call_log import CallFiles, CallRecorder
@@ -34,12 +33,6 @@ from swimring.testing.world.runtime.simulation import seed_of_processes
 
 from .import_path import ImportPath
 from .relayed_machine import relayed
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from swimring.node import Node
-    from swimring.service import Service
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,56 +9,51 @@ process has to import and run in a `ChildSetup`, and `RealNode.live` runs one li
 The methods under ``TYPE_CHECKING`` do not exist: `SkipsUnsupported.__getattr__` skips a test that asks for one.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil
 import signal
 import sys
 from collections import deque
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of endpoints are evaluated
-from contextlib import asynccontextmanager
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
 from trio_util import RepeatedEvent
 
 from swimring._internal.durations import Duration, to_seconds
+from swimring.certificates import TlsSettings
 from swimring.errors import CallError, ConfigError
-from swimring.net import SystemHost
+from swimring.identity import KeyLike
+from swimring.net import Network, SystemHost
 from swimring.node import Node, NodeProcess, open_node
 from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
 from swimring.service import Middleware, ResourceReplacement, Service, builtin_api
-from swimring.swim import Member, Status, records_from_wire
-from swimring.testing.clusters.cluster_node import BaseCluster, check_count
-from swimring.testing.clusters.load import open_load
+from swimring.swim import Member, Profile, Status, records_from_wire
+from swimring.testing.clusters.cluster_node import Asker, BaseCluster, Beside, ClusterNode, check_count
+from swimring.testing.clusters.load import Action, Check, Load, open_load
 from swimring.testing.clusters.queues import wait_for_queues
 from swimring.testing.clusters.skips import SkipsUnsupported, skip, skip_on_processes
 from swimring.testing.clusters.web_setup import LOOPBACK, no_web_server, reserve_port, take_web_settings
 from swimring.testing.world.runtime.call_log import CallLog, CallRecorder
 from swimring.testing.world.runtime.history import History
 from swimring.testing.world.runtime.simulation import dice
+lazy from swimring.testing.clusters.cluster_faults import FaultBlock
+lazy from swimring.testing.clusters.fault_plans import FaultStep
 
 from .import_path import ImportPath
 from .real_child import ChildSetup
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-    from types import CoroutineType
-
-    from swimring.certificates import TlsSettings
-    from swimring.identity import KeyLike
-    from swimring.net import Network
-    from swimring.swim import Profile
-    from swimring.testing.clusters.cluster_faults import FaultBlock
-    from swimring.testing.clusters.cluster_node import Asker, Beside, ClusterNode
-    from swimring.testing.clusters.fault_plans import FaultStep
-    from swimring.testing.clusters.load import Action, Check, Load
-
 
 SETTLES_WITHIN: Final = 120.0
 """Seconds after which `RealCluster.settled` fails."""

@@ -4,13 +4,11 @@ Such a cluster needs a temporary folder, perhaps a database schema of its own, a
 *relay*. They are opened in that order and closed in the reverse one, also if the test fails.
 """
 
-from __future__ import annotations
-
 import tempfile
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -26,9 +24,6 @@ from .own_schema import own_database, own_schema
 from .real_cluster import RealCluster
 from .relay import open_relay
 from .relayed_cluster import RelayedCluster
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
 
 
 @asynccontextmanager

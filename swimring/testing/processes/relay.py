@@ -16,21 +16,21 @@ relay that leads from one machine to one server.
 
 # ruff: noqa: SLF001 - it asks the simulated network and disks as their own sockets and stores do
 
-from __future__ import annotations
-
 import functools
 import socket
 import struct
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias, cast
+from typing import Final, NoReturn, cast
 
 import trio
 
 from swimring.identity import Address
-from swimring.net import SocketNetwork
+from swimring.net import Binding, SocketNetwork
 from swimring.testing.clusters.skips import skip_on_processes
 from swimring.testing.clusters.web_setup import LOOPBACK
-from swimring.testing.world.network.network import CONNECT_GIVES_UP_AFTER, open_simulated_network
+from swimring.testing.world.network.network import CONNECT_GIVES_UP_AFTER, SimulatedNetwork, open_simulated_network
+from swimring.testing.world.network.network_core import Life
 from swimring.testing.world.network.packet_faults import Latency
 from swimring.testing.world.network.streams import SimulatedStream, connect_streams
 from swimring.testing.world.storage.database import SimulatedDatabase
@@ -38,15 +38,8 @@ from swimring.testing.world.storage.disk import Disks
 
 from .relayed_machine import DIRECT, FULL, LOST, NO, PORT, YES
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from swimring.net import Binding
-    from swimring.testing.world.network.network import SimulatedNetwork
-    from swimring.testing.world.network.network_core import Life
-
 _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
-_Serve: TypeAlias = "Callable[[trio.SocketStream], Awaitable[None]]"
+type _Serve = Callable[[trio.SocketStream], Awaitable[None]]
 
 
 class _RealDatabase(SimulatedDatabase):

@@ -12,36 +12,30 @@ A test may also put a server of its own behind the relay, with `RelayedCluster.p
 that port. `skip_on_processes` skips a test that asks for a fault which this cluster cannot have.
 """
 
-from __future__ import annotations
-
 import re
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from pathlib import Path
+from typing import Any, Final, NoReturn, cast
 
 import trio
 
 from swimring.errors import ConfigError
 from swimring.storage import check_location
+from swimring.testing.clusters.cluster_faults import FaultBlock, Nodes
+from swimring.testing.clusters.cluster_node import ClusterNode
 from swimring.testing.clusters.fault_plans import ALL_AT_ONCE
 from swimring.testing.clusters.plan_runner import PlanRunner
 from swimring.testing.clusters.skips import ONLY_SIMULATED, skip_on_processes
+from swimring.testing.world.runtime.sim_host import Clock
+from swimring.testing.world.storage.disk import DiskFault
 
+from .real_child import ChildSetup
 from .real_cluster import Observer, RealCluster, RealNode
 from .relayed_machine import SKEW, RelayedNetwork
 from .server_urls import ServerUrl
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Mapping
-    from pathlib import Path
-
-    from swimring.testing.clusters.cluster_faults import FaultBlock, Nodes
-    from swimring.testing.clusters.cluster_node import ClusterNode
-    from swimring.testing.world.runtime.sim_host import Clock
-    from swimring.testing.world.storage.disk import DiskFault
-
-    from .real_child import ChildSetup
-    from .relay import Relay
+lazy from .relay import Relay
 
 _OF_PROCESSES: Final = frozenset({"crash", "wipe", "freeze", "drain", "replace", "pause", "clock", ALL_AT_ONCE})
 """The kinds of faults that a server behind a proxy cannot have."""

@@ -10,15 +10,14 @@ comes late if a fault says so. After the question "dial" and a `YES`, the connec
 whether bytes may pass between this node and that port through a third node, which a partition forbids as well.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap
 import struct
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -29,10 +28,6 @@ from swimring.storage import check_location
 from swimring.storage.sqlite.storage import SqliteStorage
 from swimring.testing.clusters.web_setup import LOOPBACK
 from swimring.testing.world.runtime.host_answers import skewed_wall_clock
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
 
 PORT: Final = struct.Struct("!H")
 """The head of a datagram: the port of its target on the way to the relay, and that of its source from there on."""

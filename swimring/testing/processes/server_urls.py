@@ -5,8 +5,6 @@ test gives that node the database's URL with a port of the relay in it. All else
 URL by which the node could reach the server in another way is refused.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import unquote, urlsplit
 

@@ -1,7 +1,5 @@
 """The clock of Trio in a test on real processes."""
 
-from __future__ import annotations
-
 import trio
 
 from swimring.net import SystemHost

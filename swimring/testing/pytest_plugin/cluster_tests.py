@@ -1,23 +1,20 @@
 """A test that takes `cluster`, and one run of it. Run modes and places exchange these two objects."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import pytest
+from _pytest.runner import runtestprotocol  # a private name, which other tests must not need
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from swimring.testing.exploration.trials import TrialRun
+lazy from swimring.testing.failures.repeated_runs import Event, Line
+lazy from swimring.testing.simulated.sim_cluster import SimCluster
+lazy from swimring.testing.world.runtime.task_order import Iteration
 
-    from swimring.testing.exploration.trials import TrialRun
-    from swimring.testing.failures.repeated_runs import Event, Line
-    from swimring.testing.simulated.sim_cluster import SimCluster
-    from swimring.testing.world.runtime.task_order import Iteration
-
-    from .reduction_workers import Request
+lazy from .reduction_workers import Request
 
 TEST: Final[pytest.StashKey[ClusterTest]] = pytest.StashKey()
 """Only the tests that this plugin runs have it."""
@@ -31,9 +28,9 @@ LACKING: Final = pytest.StashKey[str]()
 class SimulatedRun:
     """One run of a simulated test: the settings of its cluster, and what became of it."""
 
-    request: Request | None = None
+    request: "(Request | None)" = None  # noqa: UP037 - or the class loads it
     """The request of a reduction; None for the test as it is written."""
-    explored: TrialRun | None = None
+    explored: "(TrialRun | None)" = None  # noqa: UP037 - or the class loads it
     """The faults of an exploration; None for the test as it is written."""
     logging: contextlib.AbstractContextManager[None] = field(default_factory=contextlib.nullcontext)
     """The block around the simulation. An exploration filters the log there."""
@@ -41,12 +38,12 @@ class SimulatedRun:
     """Whether a picture of the run is wanted, also if it passes."""
     findings: dict[str, Any] | None = None
     """In a sweep, a place for the arguments of `follow_up`. Only the lowest seed that fails is followed up."""
-    events: list[Event] | None = None
+    events: "list[Event] | None" = None  # noqa: UP037 - or the class loads it
     """A list for all steps of tasks and all deliveries, if they are compared."""
-    lines: list[Line] = field(default_factory=list)
+    lines: "list[Line]" = field(default_factory=list)  # noqa: UP037 - or the class loads it
     """The lines of the user's code that have run, if the events are compared."""
-    cluster: SimCluster | None = None
-    iterations: list[Iteration] | None = None
+    cluster: "(SimCluster | None)" = None  # noqa: UP037 - or the class loads it
+    iterations: "list[Iteration] | None" = None  # noqa: UP037 - or the class loads it
     """The order of tasks in the iterations of the event loop, if that is prescribed or recorded."""
     ended: float = 0.0
     error: BaseException | None = None
@@ -110,8 +107,6 @@ def lacking_for_reruns(item: pytest.Item) -> list[str]:
 
 def run_again(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
     """Run ``item`` without the fixtures and the captured output of its last run, and log nothing."""
-    from _pytest.runner import runtestprotocol  # noqa: PLC0415 - a private name, which other tests must not need
-
     forget_run(item)
     return runtestprotocol(item, log=False, nextitem=nextitem)
 

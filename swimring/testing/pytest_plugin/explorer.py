@@ -19,8 +19,6 @@ out those at each ``await`` in it. Extra trials are silenced there, and during t
 name that the test does not reach fails it, unless the mark is on its class or module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools
@@ -28,7 +26,8 @@ import logging
 import math
 import sys
 import warnings
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
 
 import pytest
 
@@ -38,16 +37,11 @@ from swimring.testing.exploration.explored_test import ExploredTest
 from swimring.testing.exploration.search.faults import PointFault, is_extra
 from swimring.testing.exploration.search.reports import explain, name_handlers
 from swimring.testing.exploration.search.runs import RunTimedOut, Trial
-from swimring.testing.exploration.trials import TrialRun
+from swimring.testing.exploration.search.script import Script
+from swimring.testing.exploration.trials import RunTest, TrialRun
 
 from .cluster_tests import run_again
 from .replacement_process import HAS_BROKEN, ReplacementClient, ReplacementServer, log_reports
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from swimring.testing.exploration.search.script import Script
-    from swimring.testing.exploration.trials import RunTest
 
 PROGRESS_INTERVAL: Final = 5.0
 """Real seconds between two lines about a search that still runs."""

@@ -8,38 +8,31 @@ lines of the test. Last, it tries whether the order in which tasks run matters.
 `reduction` has the search itself. This file gives it its time limit, and writes the report.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools
 import os
 import re
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
+lazy import pytest
 
 from swimring._internal.nested_errors import leaves_of
 from swimring.testing.clusters.fault_plans import Scenario
 from swimring.testing.failures.picture import draw
 from swimring.testing.failures.reduction import MOST_ITERATIONS, Reduction, describe
 from swimring.testing.histories.linearizability import NotLinearizable
-from swimring.testing.simulated.sim_cluster import InvariantBroken
+from swimring.testing.simulated.sim_cluster import InvariantBroken, SimCluster
+from swimring.testing.world.runtime.task_order import Iteration
 from swimring.testing.world.runtime.watchdog import Deadlock
 
 from .pytest_workers import WorkerEnded
 from .reduction_workers import Request, WorkerResult, Workers, open_workers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import pytest
-
-    from swimring.testing.simulated.sim_cluster import SimCluster
-    from swimring.testing.world.runtime.task_order import Iteration
 
 _BUDGET: Final = 60.0
 """Seconds for one reduction, unless ``--swimring-shrink-for`` is given."""

@@ -1,11 +1,12 @@
 """The section that a failed test adds to the report of pytest, with the command that replays the test."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+import pytest
 
 from swimring._internal.nested_errors import leaves_of
 from swimring._internal.platforms import quote, with_variables
@@ -13,21 +14,13 @@ from swimring.testing.failures.failing_call import failing_call
 from swimring.testing.failures.unfinished_calls import unfinished_calls
 from swimring.testing.world.runtime.call_sites import Origin, origin_of
 from swimring.testing.world.runtime.sim_host import EPOCH_MS
+lazy from swimring.testing.exploration.trials import TrialRun
+lazy from swimring.testing.processes.real_cluster import RealCluster
+lazy from swimring.testing.simulated.sim_cluster import SimCluster
 
-from .cluster_tests import seed_of
+from .cluster_tests import ClusterTest, SimulatedRun, seed_of
 from .fixtures import DeferredFixture
 from .pytest_workers import hash_seed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    import pytest
-
-    from swimring.testing.exploration.trials import TrialRun
-    from swimring.testing.processes.real_cluster import RealCluster
-    from swimring.testing.simulated.sim_cluster import SimCluster
-
-    from .cluster_tests import ClusterTest, SimulatedRun
 
 _OPTIONS_OF_ONE_RUN: Final = ("--swimring", "--basetemp")
 """Options that a replay leaves out: a sweep deletes the folder of its ``--basetemp``."""

@@ -4,19 +4,20 @@ The cluster exists only inside of the event loop. Fixtures that take it, and asy
 there, too. In pytest's set-up phase their value is a `DeferredFixture`, which `run_test` replaces by the real one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import pytest
+lazy import trio
+
+lazy from swimring._internal.hidden_errors import is_assertion, note_assertions, note_hidden
+lazy from swimring._internal.nested_errors import single_error
+lazy from swimring.testing.world.runtime.stray_cancellations import stray_in
 
 from .cluster_tests import LACKING, TEST, ClusterTest, seed_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -135,10 +136,6 @@ async def run_test(
     If a teardown is cancelled, its `trio.Cancelled` replaces the error that is on its way out, and a scope catches it.
     So errors are kept before each teardown, and raised at the end if none has arrived there.
     """
-    import trio  # noqa: PLC0415 - imported when a test needs it
-
-    from swimring._internal.hidden_errors import note_hidden  # noqa: PLC0415 - the same
-
     values: dict[DeferredFixture, Any] = {}
     failures: list[BaseException] = []
     has_returned = False
@@ -179,12 +176,6 @@ async def run_test(
 @contextlib.contextmanager
 def _keeping_failure(failures: list[BaseException]) -> Iterator[None]:
     """Add the error of the block to ``failures``, without its cancellations. A stray cancellation is an error."""
-    import trio  # noqa: PLC0415 - imported when a test needs it
-
-    from swimring._internal.hidden_errors import is_assertion, note_assertions, note_hidden  # noqa: PLC0415 - the same
-    from swimring._internal.nested_errors import single_error  # noqa: PLC0415 - the same
-    from swimring.testing.world.runtime.stray_cancellations import stray_in  # noqa: PLC0415 - the same
-
     try:
         yield
     except BaseException as error:
@@ -244,8 +235,6 @@ def _plain_fixture_block(fixture: contextlib.AbstractContextManager[Any]) -> Ite
 
 def _thrown_into_fixture(error: BaseException) -> tuple[Any, Any, Any]:
     """Return what a fixture sees of the failure of its test: only a cancellation, which may be by its own scope."""
-    import trio  # noqa: PLC0415 - imported when a test needs it
-
     in_group = isinstance(error, BaseExceptionGroup) and error.subgroup(trio.Cancelled) is not None
     if in_group or isinstance(error, trio.Cancelled):
         return type(error), error, error.__traceback__

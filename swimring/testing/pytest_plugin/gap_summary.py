@@ -4,16 +4,12 @@ It lists the gaps of each test that has passed (see `runtime.gaps`), and each op
 fails a test. The facts travel in pytest's reports, since only those reach the main process of xdist or of a sweep.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Generator, Iterator
+from typing import Final
 
 import pytest
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
-
-    from swimring.testing.world.runtime.gaps import Gaps
+lazy from swimring.testing.world.runtime.gaps import Gaps, collecting_gaps
 
 GAPS: Final = "swimring_gaps"
 """The attribute of a report with the gaps of its test."""
@@ -39,8 +35,6 @@ class GapSummary:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
         """Collect the gaps while the test runs."""
-        from swimring.testing.world.runtime.gaps import collecting_gaps  # noqa: PLC0415 - imported when a test needs it
-
         if item.get_closest_marker(ALLOW_GAPS):
             return (yield)
         with collecting_gaps(item.stash.setdefault(_GAPS, {})):

@@ -1,7 +1,5 @@
 """The options and marks of the plugin, and the restart that some options need."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

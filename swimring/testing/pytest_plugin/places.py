@@ -4,14 +4,13 @@ Each place turns the coroutine function of a test into a plain function. So pyte
 asyncio leave the test alone in all of their modes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -26,19 +25,13 @@ from swimring.testing.world.runtime.determinism_guard import note_temporary
 from swimring.testing.world.runtime.gaps import open_gap
 from swimring.testing.world.runtime.slow_waits import explaining_to
 from swimring.testing.world.runtime.task_order import check_decisions, decisions_of, ordering
+from swimring.testing.world.runtime.virtual_clock import VirtualClock
+lazy from swimring.testing.processes.real_cluster import RealCluster
 
-from .cluster_tests import SimulatedRun, seed_of
+from .cluster_tests import ClusterTest, SimulatedRun, seed_of
 from .failure_reports import real_report, replay_command, report_run
 from .fixtures import run_test
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring.testing.processes.real_cluster import RealCluster
-    from swimring.testing.world.runtime.virtual_clock import VirtualClock
-
-    from .cluster_tests import ClusterTest
-    from .run_modes import RunMode
+lazy from .run_modes import RunMode
 
 
 def as_plain_function(test: ClusterTest, mode: RunMode) -> Callable[..., None]:

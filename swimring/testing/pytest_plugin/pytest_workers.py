@@ -5,20 +5,16 @@ pytest can set up that test's fixtures. So a worker is pytest again, with the sa
 from its stdin, and marks each answer with a prefix, because the test may print to the same stdout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+lazy from pathlib import Path
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    import pytest
+lazy import pytest
 
 _ANSWER: Final = "swimring answers: "
 """Precedes an answer. The rest of the output is that of pytest and of the test."""

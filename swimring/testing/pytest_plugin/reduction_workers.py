@@ -4,26 +4,22 @@ A reduction searches for a smaller `Scenario` (faults, calls and nodes) that fai
 for one test. It reads a request from each line of its input, and answers with one line of JSON.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
+import subprocess
 import tempfile
 import threading
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy import pytest
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.world.runtime.task_order import Iteration
 
 from .pytest_workers import free_processors, receive_line, send_line, serve_lines, start_worker
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Callable, Iterator, Sequence
-
-    import pytest
 
 _GRACE: Final = 10.0
 """Seconds that the workers get after the budget, for the run that is in flight and for the picture."""

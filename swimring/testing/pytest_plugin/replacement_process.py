@@ -14,14 +14,14 @@ The test whose global broke warns and is skipped. There is no replacement under 
 Python warnings, and lacks plugins passed to ``pytest.main``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
+import subprocess
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 
@@ -35,10 +35,6 @@ from swimring.testing.pytest_plugin.pytest_workers import (
 )
 
 from . import xdist_identity
-
-if TYPE_CHECKING:
-    import subprocess
-    from collections.abc import Iterable
 
 HAS_BROKEN: Final = "swimring broken global"
 """The property of a test whose extra trial has broken a global."""

@@ -13,26 +13,23 @@ This module is imported in every project, so each mode imports its machinery whe
 
 # ruff: noqa: ARG002, D102, PLC0415 - `RunMode` has the signatures, and their docstrings
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterable
+from typing import Any, Final, Protocol
 
 import pytest
 
-from .cluster_tests import LACKING, SEED, SimulatedRun, lacking_for_reruns, seed_of
+lazy from swimring.testing.exploration.trials import TrialRun
+lazy from swimring.testing.failures.repeated_runs import first_difference
+lazy from swimring.testing.world.runtime.sweep_summary import NeverReached, SweepSummary
+
+from .cluster_tests import LACKING, SEED, ClusterTest, SimulatedRun, lacking_for_reruns, seed_of
 from .gap_summary import forget_gaps
 from .run_summary import forget_delays, marking_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from swimring.testing.exploration.trials import TrialRun
-
-    from .cluster_tests import ClusterTest
-    from .explorer import Explorer
-    from .failed_runs import Run
-    from .reduction_workers import Request
-    from .seed_sweep import Swept
+lazy from .explorer import Explorer
+lazy from .failed_runs import Run, follow_up
+lazy from .failure_reports import report_run
+lazy from .reduction_workers import Request
+lazy from .seed_sweep import Share, Swept, sweep, sweep_share
 
 SWEPT: Final = "swimring sweep"
 """The property of a report with the summary of its sweep."""
@@ -57,8 +54,6 @@ def choose_mode(config: pytest.Config) -> RunMode:
     option = config.option
     mode: RunMode = Once(config)
     if option.swimring_explore or option.swimring_fault:
-        from .explorer import Explorer
-
         explorer = Explorer(config)
         config.pluginmanager.register(explorer)
         mode = Explored(config, explorer)
@@ -86,7 +81,6 @@ class Once:
         return SimulatedRun(watched=self._is_drawn)
 
     def conclude(self, test: ClusterTest, run: SimulatedRun) -> None:
-        from .failure_reports import report_run
 
         __tracebackhide__ = True
         test.item.add_report_section("call", "simulated cluster", report_run(test, run, cause=self._cause_of(run)))
@@ -184,7 +178,6 @@ class Twice:
         return run
 
     def conclude(self, test: ClusterTest, run: SimulatedRun) -> None:
-        from swimring.testing.failures.repeated_runs import first_difference
 
         __tracebackhide__ = True
         first = self._first
@@ -199,7 +192,6 @@ class Sweep(Once):
     """``--swimring-seeds``, in the process of the user. It reports the lowest seed that fails."""
 
     def begin(self, test: ClusterTest, nextitem: pytest.Item | None) -> bool:
-        from .seed_sweep import sweep
 
         if not _can_rerun(test):
             return False
@@ -226,7 +218,6 @@ class SweepShare:
         self._findings: dict[str, Any] = {}
 
     def begin(self, test: ClusterTest, nextitem: pytest.Item | None) -> bool:
-        from .seed_sweep import Share, sweep_share
 
         item = test.item
 
@@ -281,7 +272,6 @@ def _can_rerun(test: ClusterTest) -> bool:
 
 
 def _result_of(run: SimulatedRun) -> Run | None:
-    from .failed_runs import Run
 
     if run.cluster is None:
         return None
@@ -290,7 +280,6 @@ def _result_of(run: SimulatedRun) -> Run | None:
 
 
 def _follow_up(test: ClusterTest, findings: dict[str, Any]) -> str:
-    from .failed_runs import follow_up
 
     return follow_up(test.item, test.show, **findings)
 
@@ -303,8 +292,6 @@ def _log_end(item: pytest.Item, reports: Iterable[pytest.TestReport]) -> None:
 
 def _summarise(item: pytest.Item, swept: Swept) -> None:
     """Add what a sweep has reached to its reports, and fail one that has passed without reaching a situation."""
-    from swimring.testing.world.runtime.sweep_summary import NeverReached, SweepSummary
-
     summary = SweepSummary.expecting(name for mark in item.iter_markers("swimring_sometimes") for name in mark.args)
     summary.add(swept.summary)
     lines = [f"{item.nodeid}: {swept.seeds} seeds, traces {swept.digest}", *summary.lines()]

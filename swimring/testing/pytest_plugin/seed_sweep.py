@@ -8,28 +8,25 @@ process, `sweep` divides the seeds into a `Share` for each process, and starts p
 calls `sweep_share`, which writes its results to a JSON file. `sweep` then merges those files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tempfile
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import pytest
 
 from swimring.errors import ConfigError
 from swimring.testing.world.runtime.sweep_summary import SweepSummary, collected_in
+lazy from swimring.testing.world.runtime.gaps import merge_gaps
 
 from .cluster_tests import run_again
 from .gap_summary import GAPS
 from .pytest_workers import free_processors, read_report, start_worker
 from .run_summary import DATA_WARNINGS, HIDDEN_ERRORS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,8 +95,6 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         seeds: the seeds.
         processes: how many processes to use; None for one for each processor, which workers of xdist share.
     """
-    from swimring.testing.world.runtime.gaps import merge_gaps  # noqa: PLC0415 - imported when a test needs it
-
     count = min(len(seeds), processes or free_processors())
     if count < 1:
         raise ConfigError("--swimring-seeds", len(seeds), "at least one seed, and one process")

@@ -3,8 +3,6 @@
 Tests name their databases and ports by these. To xdist, each replacement would be "master".
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -10,27 +10,20 @@ A member's *generation* rises with each restart, and its *incarnation* whenever 
 number that a node gets when it opens a key, and by which the writes of earlier owners are refused.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, overload
+from typing import Any, Protocol, overload
 
 from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import NodeClosed
+from swimring.identity import Key
 from swimring.swim import Status
 from swimring.testing.clusters.cluster_node import awake_nodes, running_nodes
-from swimring.testing.clusters.load import Outcome, records_of
+from swimring.testing.clusters.load import Load, Outcome, Record, records_of
 from swimring.testing.world.runtime.gaps import open_gap
 
 from .rule_forms import makes_invariant
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterable, Iterator
-
-    from swimring.identity import Key
-    from swimring.testing.clusters.load import Load, Record
-
-    from .sim_cluster import Invariant, SimCluster, SimNode
+lazy from .sim_cluster import Invariant, SimCluster, SimNode
 
 
 @overload

@@ -1,18 +1,12 @@
 """End the waits of the test inside of the recipes of a killed node. `swimring.node.insides` ends all others."""
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
+import trio
 
+from swimring.node import Node
 from swimring.node.insides import cancel_resources
 from swimring.testing.world.runtime.call_sites import runs_code_of_user
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    import trio
-
-    from swimring.node import Node
 
 
 def close_recipes(node: Node) -> set[trio.lowlevel.Task]:

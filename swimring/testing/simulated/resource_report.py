@@ -11,31 +11,25 @@ A node has a *pool* of connections to its peers, and a *loopback* for calls to i
 waiting calls, ``outbound`` and ``inbound``. Its ``session`` is the state of the protocol, without I/O.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import TYPE_CHECKING
 
 import trio
 
+from swimring.mux import Session
+from swimring.node import Node
 from swimring.node.insides import connections_of, services_of
+from swimring.rpc import Loopback, Pool
+from swimring.rpc.connections.connection import Connection
+from swimring.service import Service
+from swimring.testing.world.network.network_core import Life
 from swimring.testing.world.network.sockets import SimulatedDatagrams, SimulatedListener
 from swimring.testing.world.network.streams import SimulatedStream
 from swimring.testing.world.runtime.task_gate import host_of
 from swimring.testing.world.runtime.trio_internals import scheduler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from swimring.mux import Session
-    from swimring.node import Node
-    from swimring.rpc import Loopback, Pool
-    from swimring.rpc.connections.connection import Connection
-    from swimring.service import Service
-    from swimring.testing.world.network.network_core import Life
 
 
 def leftovers(node: Node) -> Iterator[str]:

@@ -5,16 +5,11 @@ settings, and so are functions that return the invariant. If a test passed such 
 nothing. `as_invariant` recognises those that are marked with `makes_invariant`, and calls them with their defaults.
 """
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 _FACTORIES: Final[list[Callable[..., Any]]] = []
 

@@ -16,14 +16,14 @@ random faults, for which they call the private methods here. `nothing_leaks`, at
 A reduction passes what it keeps as a `Scenario`. ``history.stir()`` restarts the time for which the cluster is quiet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 from collections import Counter
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from datetime import timedelta
+from typing import Any, Final, NoReturn
 
 import trio
 from trio_util import RepeatedEvent
@@ -32,25 +32,29 @@ from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.hidden_errors import failing_for_mistakes, is_assertion, note_hidden
 from swimring._internal.nested_errors import leaves_of
 from swimring._internal.upkeep import Upkeep
+from swimring.calls import Interceptor
 from swimring.errors import ConfigError
-from swimring.identity import DEFAULT_PORT, Address
-from swimring.node import NodeSettings, open_node, wiring_of
+from swimring.identity import DEFAULT_PORT, Address, KeyLike
+from swimring.node import Node, NodeEvent, NodeSettings, open_node, wiring_of
 from swimring.node.insides import connections_of, end_waits_in
 from swimring.placement import RangesGained, RangesLost
+from swimring.rpc.connections.connection import Connection
 from swimring.rpc.pool.detours.dialler import RETRY_EVERY
 from swimring.rpc.pool.detours.link_history import STEADY_FOR
-from swimring.service import running_node
+from swimring.service import Middleware, ResourceReplacement, Service, running_node
 from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
 from swimring.testing.clusters.cluster_faults import SlowBlock, watched
 from swimring.testing.clusters.cluster_node import (
     NAME_IN_BOTH_WORLDS,
+    Beside,
     ExplainsWrongNames,
     awake_nodes,
     check_count,
     running_nodes,
 )
-from swimring.testing.clusters.load import check_mistakes, open_load
+from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
+from swimring.testing.clusters.load import Action, Check, Load, check_mistakes, open_load
 from swimring.testing.clusters.plan_runner import PlanRunner
 from swimring.testing.clusters.queues import wait_for_queues
 from swimring.testing.clusters.skips import skip
@@ -62,7 +66,9 @@ from swimring.testing.clusters.web_setup import (
     take_web_settings,
 )
 from swimring.testing.histories.linearizability import drawn_calls
-from swimring.testing.world.network.network import LAN, open_simulated_network
+from swimring.testing.world.network.network import LAN, SimProcess, SimulatedNetwork, open_simulated_network
+from swimring.testing.world.network.network_core import Life
+from swimring.testing.world.network.packet_faults import Latency
 from swimring.testing.world.runtime.call_log import CallLog, CallRecorder
 from swimring.testing.world.runtime.determinism_guard import refusing
 from swimring.testing.world.runtime.fault_points import COMMIT, FaultPoints
@@ -78,7 +84,7 @@ from swimring.testing.world.runtime.system_tasks import run_process
 from swimring.testing.world.runtime.task_gate import TaskGate
 from swimring.testing.world.runtime.virtual_clock import VirtualClock, skipped_seconds
 from swimring.testing.world.storage.database import SimulatedDatabase
-from swimring.testing.world.storage.disk import Disks
+from swimring.testing.world.storage.disk import Disks, SimulatedDisk
 
 from .killed_node import close_recipes
 from .resource_report import (
@@ -94,25 +100,6 @@ from .resource_report import (
 from .rule_forms import as_invariant, makes_invariant
 from .time_skipper import skipping_time
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-    from datetime import timedelta
-
-    from swimring.calls import Interceptor
-    from swimring.identity import KeyLike
-    from swimring.node import Node, NodeEvent
-    from swimring.rpc.connections.connection import Connection
-    from swimring.service import Middleware, ResourceReplacement, Service
-    from swimring.testing.clusters.cluster_node import Beside
-    from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
-    from swimring.testing.clusters.load import Action, Check, Load
-    from swimring.testing.world.network.network import SimProcess, SimulatedNetwork
-    from swimring.testing.world.network.network_core import Life
-    from swimring.testing.world.network.packet_faults import Latency
-    from swimring.testing.world.storage.disk import SimulatedDisk
-
-
 SETTLES_WITHIN: Final = 600.0
 """Virtual seconds after which `SimCluster.settled` fails."""
 STARTS_WITHIN: Final = 0.25
@@ -123,7 +110,7 @@ _SETTINGS: Final = sorted(NodeSettings.__annotations__.keys() - {"name", "listen
 RINGS_WITHIN: Final = 10.0
 """Virtual seconds after which `SimCluster.settled` looks again which nodes offer a service."""
 
-Invariant: TypeAlias = "Callable[[SimCluster], Iterable[str]]"
+type Invariant = Callable[[SimCluster], Iterable[str]]
 """A synchronous function that yields a sentence for each violation it finds; nothing if the rule holds."""
 
 

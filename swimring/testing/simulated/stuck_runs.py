@@ -5,21 +5,17 @@ timers of the nodes keep the clock going, so such a test would spin for six virt
 line that names the cause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 import trio
 
 from swimring._internal.await_frames import await_frames
 from swimring.testing.world.runtime.killed_tasks import living_tasks
 from swimring.testing.world.runtime.task_gate import host_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 STUCK_FOR: Final = 300.0
 """Virtual seconds after a run got stuck, after which a test that does nothing but wait for a result fails."""

@@ -19,38 +19,31 @@ against skips, to explain a slow test. Temporal's test server calls all this tim
 
 # ruff: noqa: SLF001 - a skip stands in for rounds of the nodes, and so changes what these rounds would change
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, Protocol
 
 import trio
 
 from swimring.node.insides import connections_of, ownership_of
+from swimring.ownership import Ownership
+from swimring.state import StateKey
 from swimring.testing.clusters.cluster_node import running_nodes
 from swimring.testing.world.runtime.current import running_simulation
 from swimring.testing.world.runtime.killed_tasks import living_tasks
 from swimring.testing.world.runtime.slow_waits import HOUR, SlowWait
-from swimring.testing.world.runtime.task_gate import host_of
-from swimring.testing.world.runtime.timers import all_timers, end_of_sleep, timers_of
+from swimring.testing.world.runtime.task_gate import TaskGate, host_of
+from swimring.testing.world.runtime.timers import MarkedWait, Marks, all_timers, end_of_sleep, timers_of
+from swimring.testing.world.runtime.virtual_clock import Timer, VirtualClock
+from swimring.testing.world.runtime.watchdog import Watchdog
+lazy from swimring.testing.world.network.network import SimulatedNetwork
+lazy from swimring.testing.world.runtime.history import History
+lazy from swimring.testing.world.storage.database import SimulatedDatabase
+lazy from swimring.testing.world.storage.disk import Disks
 
 from .stuck_runs import StuckRuns
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from swimring.ownership import Ownership
-    from swimring.state import StateKey
-    from swimring.testing.world.network.network import SimulatedNetwork
-    from swimring.testing.world.runtime.history import History
-    from swimring.testing.world.runtime.task_gate import TaskGate
-    from swimring.testing.world.runtime.timers import MarkedWait, Marks
-    from swimring.testing.world.runtime.virtual_clock import Timer, VirtualClock
-    from swimring.testing.world.runtime.watchdog import Watchdog
-    from swimring.testing.world.storage.database import SimulatedDatabase
-    from swimring.testing.world.storage.disk import Disks
 
 QUIET_FOR: Final = 60.0
 """Seconds after a fault in which nothing is skipped: the duties repair what it has broken."""
@@ -69,10 +62,10 @@ _ABANDONED_AFTER: Final = 60.0
 class _Cluster(Protocol):
     """The part of `SimCluster` that decides on a skip. Its module imports this one."""
 
-    network: SimulatedNetwork
-    disks: Disks
-    database: SimulatedDatabase
-    history: History
+    network: "(SimulatedNetwork)"  # noqa: UP037 - or the class loads it
+    disks: "(Disks)"  # noqa: UP037 - or the class loads it
+    database: "(SimulatedDatabase)"  # noqa: UP037 - or the class loads it
+    history: "(History)"  # noqa: UP037 - or the class loads it
     gate: TaskGate
 
     @property

@@ -1,15 +1,11 @@
 """The title, the meaning and the remedy of each check, and the functions that make a finding with them."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swimring.admin.inspection.doctor_checks import UNCONNECTED, Finding
 from swimring.observe.handler_stats import OTHER
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 TITLES: Final = {
     "files": "Nodes have run out of file descriptors",

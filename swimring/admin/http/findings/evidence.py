@@ -1,19 +1,13 @@
 """All that findings are made from."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
 
 from swimring._internal.value_class import value_class
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from swimring.admin.http.report_sums import HandlerSum, RouteSum
-    from swimring.admin.http.workflow_report import Troubles
-    from swimring.admin.inspection.node_reports import Event, EventRow, Report
-    from swimring.admin.inspection.stored_work import StoredWork
-    from swimring.swim import Member
+from swimring.admin.http.report_sums import HandlerSum, RouteSum
+from swimring.admin.http.workflow_report import Troubles
+from swimring.admin.inspection.node_reports import Event, EventRow, Report
+from swimring.admin.inspection.stored_work import StoredWork
+from swimring.swim import Member
 
 
 @value_class

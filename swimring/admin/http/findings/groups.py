@@ -4,22 +4,17 @@ Findings with the same meaning and remedy form one group, so an outage of 60 nod
 Likely causes, such as the database, stand before their symptoms, such as failing handlers.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Iterable
+from typing import Any, Final
 
 from swimring.admin.inspection.doctor_checks import BAD, GOOD, Finding
 
 from .advice import TITLES, LinkedFinding
+from .evidence import Evidence
 from .of_calls import judge_calls
 from .of_nodes import judge_nodes
 from .of_work import judge_work
 from .symptoms import gather_symptoms
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from .evidence import Evidence
 
 MOST_CASES: Final = 20
 """Cases of one group. The others are only counted."""

@@ -1,26 +1,18 @@
 """The findings about members, services and nodes. Most thresholds are those of the example alerts."""
 
-from __future__ import annotations
-
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.admin.inspection import doctor_checks
 from swimring.admin.inspection.doctor_checks import BAD, FAILED_DIALS, WARN, Finding
-from swimring.admin.inspection.node_reports import Event
+from swimring.admin.inspection.node_reports import Event, Report
 from swimring.builtin import MONITORING
-from swimring.swim import LAST_INCARNATION, Status, withdrawn_services
+from swimring.swim import LAST_INCARNATION, Member, Status, withdrawn_services
 
 from .advice import about_node, finding
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.admin.inspection.node_reports import Report
-    from swimring.swim import Member
-
-    from .evidence import Evidence
+from .evidence import Evidence
 
 LONG_LAG: Final = 0.5
 LASTING_LAG: Final = 20.0

@@ -1,19 +1,12 @@
 """The findings about stored work, with links to their keys."""
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
+from swimring.admin.inspection.doctor_checks import Finding
 from swimring.admin.inspection.stored_work import KeyFinding, unchecked
 
 from .advice import TITLES, Advice, finding
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.admin.inspection.doctor_checks import Finding
-
-    from .evidence import Evidence
+from .evidence import Evidence
 
 
 def judge_work(evidence: Evidence) -> Iterator[Finding]:

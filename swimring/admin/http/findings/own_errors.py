@@ -4,8 +4,6 @@ The *cause* of an error is its code if that has advice here, else the nearest of
 of the program `PROGRAM`. A node reports the cause in place of the error's text, which may quote users' data.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swimring._internal.error_codes import ErrorCode, code_of, is_deadlock

@@ -3,21 +3,14 @@
 Only services that have met the database's errors or delays count, and errors of the program keep their own findings.
 """
 
-from __future__ import annotations
+from collections.abc import Iterable, Iterator
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from swimring.admin.inspection.doctor_checks import BAD
+from swimring.admin.inspection.doctor_checks import BAD, Finding
 
 from .advice import Advice, LinkedFinding, finding
+from .evidence import Evidence
 from .own_errors import ADVICE_BY_CAUSE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from swimring.admin.inspection.doctor_checks import Finding
-
-    from .evidence import Evidence
 
 _IN_OUTAGE: Final = Advice(
     "Calls fail or wait because of the database",

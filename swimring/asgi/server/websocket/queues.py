@@ -1,17 +1,13 @@
 """The queue of each direction of a WebSocket. Both are bounded, and closing one wakes all tasks that wait for it."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import trio
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .transport import Transport
+from .transport import Transport
 
 MAX_UNREAD: Final = 10 * 1024 * 1024
 """Bytes of messages that a route has not read. Beyond them the connection is not read, so the client waits."""

@@ -12,19 +12,14 @@ A `Heartbeat` marks the awaited tries every few seconds. Here the first try find
 debit as a possible repetition, and not as a new call.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
 import trio
 
+from swimring import NodeView
+from swimring.recipes.workflows.pending import TryResult
 from swimring.service.recipe_interface import start_clean
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from swimring import NodeView
-    from swimring.recipes.workflows.pending import TryResult
 
 _UNAWAITED_FOR: Final = 10.0
 """Seconds without a waiting owner after which the run may have begun another try.

@@ -6,21 +6,15 @@ The methods of `Journal` change only the key in memory, and `Journal.checkpoint`
 has a bounded size, so the class also counts the bytes that wait for one.
 """
 
-from __future__ import annotations
-
 import hashlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from swimring import ProtocolError
 from swimring.recipes.workflows.errors import Stuck
-from swimring.recipes.workflows.run_state import REMINDER
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from swimring.recipes.workflows.operations.operation import Operation
-    from swimring.recipes.workflows.pending import Outcome, Pending
-    from swimring.recipes.workflows.run_state import Entry, OpenRun
+from swimring.recipes.workflows.operations.operation import Operation
+from swimring.recipes.workflows.pending import Outcome, Pending
+from swimring.recipes.workflows.run_state import REMINDER, Entry, OpenRun
 
 _MAX_UNSAVED: Final = 1024 * 1024
 """Bytes of records after which a checkpoint is made. Usually one is made earlier, before a step or call is tried."""

@@ -5,14 +5,9 @@ sender is held for a moment. Afterwards the run has usually either ended, so tha
 again. This narrows the race and does not close it: `RunInfo.unread_signals` shows the rest.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import trio
 
-if TYPE_CHECKING:
-    from swimring.recipes.workflows.operations.operation import Timer
+from swimring.recipes.workflows.operations.operation import Timer
 
 
 class LateSignals:

@@ -5,18 +5,14 @@ in its parent, and cancels the siblings. So a try is the only child of a *superv
 another, and does not wake for them.
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring.service.recipe_interface import start_clean
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 _MAX_IDLE: Final = 64
 

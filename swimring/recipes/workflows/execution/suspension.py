@@ -26,22 +26,18 @@ remembers that moment. Otherwise the run would wake on a quiet node, stay, and w
 In each row that suspends, a run with nothing left of its limit is stuck instead.
 """
 
-from __future__ import annotations
-
 import math
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from swimring.recipes.workflows.run_state import OpenRun
+lazy from swimring.recipes.workflows.replay.invocation import Invocation
 
-    from swimring.recipes.workflows.replay.invocation import Invocation
-    from swimring.recipes.workflows.run_state import OpenRun
-
-    from .journal import Journal
+lazy from .journal import Journal
 
 STAY: Final = 2.0
 """Seconds that a run waits in memory. For a longer wait it is suspended, and on a full node for any."""

@@ -12,20 +12,16 @@ without running any code of the program, other than its lazy imports. If the sea
 function counts as moved.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import types
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 _MOST_OBJECTS: Final = 2_000
 """Objects that one search looks at, the nearest first."""

@@ -4,20 +4,13 @@ When the function awaits ``run.sleep(5)``, for example, its task hands a `Timer`
 waits for the outcome. The journal stores that under the id of the operation, so that a replay gets the same one.
 """
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from swimring import Serializer, SwimringError
+from swimring import Endpoint, Machine, Serializer, Service, SwimringError
 from swimring.recipes.workflows.errors import Stuck, rebuild_error
-from swimring.recipes.workflows.pending import Outcome, title_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring import Endpoint, Machine, Service
-    from swimring.recipes.workflows.pending import Kind
+from swimring.recipes.workflows.pending import Kind, Outcome, title_of
 
 ANY: Final = Serializer[Any](Any)
 

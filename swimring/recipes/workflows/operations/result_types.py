@@ -3,8 +3,6 @@
 Steps are not declared. But a workflow has to refer to them, and their first parameter shows what they are.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from contextlib import suppress

@@ -10,19 +10,13 @@ which the function ends was being handled: in ``except``, in ``finally`` or in a
     has compensated, so `retry` is refused      ends with an unrelated error, so `retry` continues it
 """
 
-from __future__ import annotations
-
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 import trio
+from trio.lowlevel import Task
 
 from swimring.service.recipe_interface import errors_held_by, leaves_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from trio.lowlevel import Task
 
 
 class Compensations:

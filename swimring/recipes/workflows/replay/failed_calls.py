@@ -8,15 +8,10 @@ A journal only grows. So the failed entry stays, and later replays pass over it.
 caught is never repeated: the run has acted on that error.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
 
+from swimring.recipes.workflows.run_state import Entry
 from swimring.service.recipe_interface import leaves_of
-
-if TYPE_CHECKING:
-    from swimring.recipes.workflows.run_state import Entry
 
 
 class FailedCalls:

@@ -5,31 +5,25 @@ arguments, result and signals with the new types. Only the workflow's code knows
 `check_journal` replays that code as an owner would, and stops where the first new step would begin.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
-from swimring import SwimringError
+from swimring import Serializer, Service, SwimringError
 from swimring.recipes.workflows.errors import Stuck, rebuild_error
 from swimring.recipes.workflows.operations.effect import Effect, encode_error
 from swimring.recipes.workflows.operations.signatures import signature_of
+from swimring.recipes.workflows.program import Program
+from swimring.recipes.workflows.rules import Rules
+from swimring.recipes.workflows.run_state import Entry, RunState
 
 from .invocation import Invocation
 from .journal_replay import Replay, bind_run, replay_in_fitting_order
 from .task_order import FIXED_ORDERS
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from swimring import Serializer, Service
-    from swimring.recipes.workflows.program import Program
-    from swimring.recipes.workflows.rules import Rules
-    from swimring.recipes.workflows.run_state import Entry, RunState
 
 
 def check_values(

@@ -19,21 +19,16 @@ file a *step* is Trio's: what a task runs from one yield to the next.
         the task runs; `task_spawned` and `task_scheduled` fill the next round ──> `after_task_step`
 """
 
-from __future__ import annotations
-
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
 from operator import attrgetter
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final
 
 import trio
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from trio.lowlevel import Task
+from trio.lowlevel import Task
 
 FIXED_ORDERS: Final = 32
 """The orders of tasks that every node tries on a journal, beginning with order 0."""
@@ -45,7 +40,7 @@ number of the order has an odd count of bits in common with it: order 1 reverses
 The masks are the states of a shift register. So the 16 orders have each way to reverse four rounds in a row, also if up
 to three other rounds lie between each two. A run from 0.8 may fit only one of these orders, so do not change them."""
 
-_Resume: TypeAlias = "Callable[[Any], Any]"
+type _Resume = Callable[[Any], Any]
 
 
 class TaskOrder:

@@ -10,37 +10,28 @@ Invariant: at most one handshake through a tunnel runs for a target. Two could e
 each side would then give up the connection that the other keeps.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
 from swimring._internal.clean_tasks import start_clean
 from swimring._internal.log_throttle import LogThrottle
 from swimring.errors import SwimringError
-from swimring.mux import RefusalCode
-from swimring.swim import Status
+from swimring.identity import Address, NodeId
+from swimring.mux import Limits, RefusalCode
+from swimring.net import Network
+from swimring.rpc.connections.connection import Connection
+from swimring.rpc.pool.dial import Dial
+from swimring.swim import Member, Status
 
 from .link_history import LinkHistory
-from .tunnel import open_tunnel
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from swimring.identity import Address, NodeId
-    from swimring.mux import Limits
-    from swimring.net import Network
-    from swimring.rpc.connections.connection import Connection
-    from swimring.rpc.pool.dial import Dial
-    from swimring.swim import Member
-
-    from .tunnel import Tunnel
+from .tunnel import Tunnel, open_tunnel
 
 DETOUR_AFTER: Final = 1.0
 """Seconds from the beginning of a dial to the search for a relay, and between two searches."""

@@ -6,14 +6,11 @@ the more often it has broken: *flap damping*, as for routes in RFC 2439. Both en
 dial the next tunnel.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from swimring.identity import NodeId
+from swimring.identity import NodeId
 
 STEADY_FOR: Final = (0.0, 0.0, 16.0, 16.0, 120.0)
 """Seconds for which a link has to work before it replaces a tunnel, by the number of its breaks."""

@@ -7,27 +7,21 @@ It stores nothing itself. Each direction of a tunnel buffers at most the flow-co
 of 64 KiB. So a target that does not read stops the dialler, and the other way round.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+from swimring.calls import SessionStream
 from swimring.errors import CallError, InvalidRequest, Overloaded, Unreachable
-from swimring.mux import CLIENT, MAGIC
+from swimring.identity import NodeId
+from swimring.mux import CLIENT, MAGIC, Limits
+from swimring.net import Network
+from swimring.rpc.connections.connection import Connection
+from swimring.swim import Member
 
 from .tunnel import CLOSES_WITHIN, CONNECTED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swimring.calls import SessionStream
-    from swimring.identity import NodeId
-    from swimring.mux import Limits
-    from swimring.net import Network
-    from swimring.rpc.connections.connection import Connection
-    from swimring.swim import Member
 
 LAST_CALLS_WITHIN: Final = 1.0
 """Seconds for which a leaving relay keeps its tunnels at least."""

@@ -1,24 +1,18 @@
 """A tunnel on the wire: the call ``swimring/tunnel`` with one byte stream. `Tunnel` is the dialler's end of it."""
 
-from __future__ import annotations
-
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring._internal.commands import NAMESPACE
-from swimring.calls import OutgoingCall
+from swimring.calls import OpenCallHandle, OutgoingCall, SessionStream
 from swimring.errors import CallError, Unreachable
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
-    from swimring.calls import OpenCallHandle, SessionStream
-    from swimring.identity import Address
-    from swimring.net import Network
-    from swimring.rpc.connections.connection import Connection
-    from swimring.swim import Member
+from swimring.identity import Address
+from swimring.net import Network
+from swimring.rpc.connections.connection import Connection
+from swimring.swim import Member
 
 STREAM: Final = "bytes"
 CONNECTED: Final = b"+"

@@ -12,19 +12,14 @@ The trial is an extra one, since even no answer is no proof: a lease of over 400
 waiter that takes over only after `HANGS_AFTER`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from .answers import plain
-from .runs import HANGS_AFTER, RECOVERS_WITHIN
+from .runs import HANGS_AFTER, RECOVERS_WITHIN, Run, RunTrial, Serial, Trial
+from .script import Script
 from .serial_orders import SerialOrders, outcome_of
 from .verdicts import Evidence, Judgement, judge_run
-
-if TYPE_CHECKING:
-    from .runs import Run, RunTrial, Serial, Trial
-    from .script import Script
 
 _DAY: Final = 86_400.0
 _LONGER_GAPS: Final = 3 * _DAY, 400 * _DAY

@@ -8,18 +8,12 @@ Invariant: the order affects only which trials fit into the budget, and never th
 which mostly only warn, have families of their own, so they never change the order of the ordinary ones.
 """
 
-from __future__ import annotations
-
 import bisect
+from collections.abc import Callable, Iterable
 from enum import Enum, IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from .faults import is_extra
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from .faults import Faults, PointFault
+from .faults import Faults, PointFault, is_extra
 
 
 class Tier(IntEnum):

@@ -1,17 +1,12 @@
 """The answers of calls, in a form in which those of two runs can be compared."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
 
 from swimring.errors import HandlerFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 COMMON_VALUES: Final = frozenset(map(repr, [True, False, None, 0, ""]))
 """The `leaves` that two calls share by chance."""

@@ -17,19 +17,12 @@ Consecutive steps with an effect on one key, such as a start and its signal, are
 and then wait for their signals, even a serial order of the steps gives it to both. No order of whole jobs does.
 """
 
-from __future__ import annotations
+from collections.abc import Hashable
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from .script import AWAITS, Waiting
-from .serial_orders import FAILURE, SerialOrders, failing_line_in
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from .runs import RunTrial, Serial, Trial
-    from .script import Passage, Script, Step
-    from .serial_orders import Outcome
+from .runs import RunTrial, Serial, Trial
+from .script import AWAITS, Passage, Script, Step, Waiting
+from .serial_orders import FAILURE, Outcome, SerialOrders, failing_line_in
 
 _MOST_CAUSES: Final = 6
 _MOST_RIVALS: Final = 2

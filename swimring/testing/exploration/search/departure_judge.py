@@ -9,19 +9,14 @@ Half-done work can be intended: a cancelled login rightly counts as an attempt. 
 accepts both controls. Such a test states what has to hold whether or not the step has run.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from .runs import RECOVERS_WITHIN, Serial
+from .runs import RECOVERS_WITHIN, Run, RunTrial, Serial, Trial
+from .script import Script, Step
 from .serial_orders import FAILURE, SerialOrders, outcome_of
 from .verdicts import Evidence, Judgement, Verdict, judge_run
-
-if TYPE_CHECKING:
-    from .runs import Run, RunTrial, Trial
-    from .script import Script, Step
 
 _LONGEST_GAP: Final = 3 * 86_400.0
 """Seconds. A reservation, say, may expire only after a day or two."""

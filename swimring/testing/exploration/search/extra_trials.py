@@ -14,28 +14,19 @@ as a survived ordinary trial, and a `Run.lasting_error` fails the test. A trial 
 without a verdict, since the test cannot run again in this process.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from .fallbacks import failed_call
-from .findings import Finding, Tally
+from .faults import Faults
+from .findings import AcceptedNames, Finding, Tally
 from .judge import Judge
 from .reports import report_on
-from .runs import StreamEnd, Trial
+from .runs import RunTimedOut, StreamEnd, Trial
+from .script import Script
 from .symptoms import signature_of
-from .verdicts import Severity, Verdict, severity_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from .faults import Faults
-    from .findings import AcceptedNames
-    from .globals_check import GlobalsCheck
-    from .ordinary_trials import OrdinaryTrials
-    from .runs import RunTimedOut
-    from .script import Script
-    from .verdicts import Judgement
+from .verdicts import Judgement, Severity, Verdict, severity_of
+lazy from .globals_check import GlobalsCheck
+lazy from .ordinary_trials import OrdinaryTrials
 
 
 class ExtraTrials:

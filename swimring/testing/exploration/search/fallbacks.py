@@ -12,28 +12,18 @@ A refused call has had no effect. So the run in which the same call is refused s
 test needs no further assertion. The standard name of the property is atomicity.
 """
 
-from __future__ import annotations
-
+from collections.abc import Hashable
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from .answers import unordered
 from .faults import CALL, FAILED_OR_LATE, REPLY, Effect, Kind, PointFault
 from .kinds.passages import catches_errors
-from .runs import Trial
-from .script import Caller
-from .serial_orders import outcome_of
+from .runs import Run, RunTrial, Trial
+from .script import Caller, Script, Site, Step
+from .serial_orders import Outcome, outcome_of
 from .symptoms import has_left_program, reports_fault
-from .verdicts import Evidence, Verdict, judge_run
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from .judge import Judge
-    from .runs import Run, RunTrial
-    from .script import Script, Site, Step
-    from .serial_orders import Outcome
-    from .verdicts import Judgement
+from .verdicts import Evidence, Judgement, Verdict, judge_run
+lazy from .judge import Judge
 
 
 def failed_call(run: Run, script: Script) -> Site | None:

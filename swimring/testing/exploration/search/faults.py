@@ -12,8 +12,6 @@ The code calls the test's own calls steps; the text says "call".
 `TRAITS` has a row for each kind, and `is_extra` says whether a trial is ordinary or extra.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple, TypeAlias

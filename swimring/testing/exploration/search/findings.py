@@ -1,23 +1,15 @@
 """What a search has found so far: the counts of its trials, its warnings, and the accepted names."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
-from .faults import REPLY, Kind
+from .faults import REPLY, Faults, Kind, PointFault
 from .reports import failure_of
-from .runs import Trial
+from .runs import Run, Trial
+from .script import Site
 from .symptoms import signature_of
-from .verdicts import Verdict
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-
-    from .faults import Faults, PointFault
-    from .runs import Run
-    from .script import Site
-    from .verdicts import Judgement, Severity
+from .verdicts import Judgement, Severity, Verdict
 
 
 class Finding(NamedTuple):

@@ -7,16 +7,9 @@ its end, since even a trial that survives can break one. If that run fails, the 
 A global that an ordinary trial has broken needs no blame: pytest's own run of the test then fails.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-from .runs import Trial
+from .runs import Run, RunTrial, Trial
 from .verdicts import Evidence, Judgement, judge_run
-
-if TYPE_CHECKING:
-    from .runs import Run, RunTrial
-    from .script import Script
+lazy from .script import Script
 
 
 class GlobalsCheck:

@@ -10,30 +10,20 @@ No answer shows which of the two it is. So a failed trial is a certain bug only 
 the user gets a warning about that call, and can silence it by naming the call in the mark ``swimring_accept``.
 """
 
-from __future__ import annotations
+from collections.abc import Callable, Sequence
 
-from typing import TYPE_CHECKING
-
+from .agenda import Agenda
 from .fallbacks import Fallbacks
-from .faults import FAILED_OR_LATE, Kind
-from .findings import Finding, Tally
+from .faults import FAILED_OR_LATE, Faults, Kind, PointFault
+from .findings import AcceptedNames, Finding, Tally
 from .judge import Judge
 from .kinds import KINDS
 from .kinds.passages import catches_errors
 from .reports import report_on
-from .runs import Trial
+from .runs import RunTrial, Trial
+from .script import Script, Site
 from .symptoms import signature_of
-from .verdicts import Verdict, severity_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from .agenda import Agenda
-    from .faults import Faults, PointFault
-    from .findings import AcceptedNames
-    from .runs import RunTrial
-    from .script import Script, Site
-    from .verdicts import Judgement
+from .verdicts import Judgement, Verdict, severity_of
 
 
 class OrdinaryTrials:

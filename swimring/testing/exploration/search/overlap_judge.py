@@ -7,25 +7,18 @@ A slow overlap holds its step until work in the background has run. If it fails,
 as is the overlap of a stream or of two followers.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from swimring._internal.error_codes import is_deadlock
 from swimring.testing.clusters.load import is_mistake_of_handler
 
 from .background_work import OrdersOfWork, rivals_at
 from .reports import fails_alike
-from .runs import COPY, Serial
-from .serial_orders import SerialOrders, outcome_of
+from .runs import COPY, Run, RunTrial, Serial, Trial
+from .script import Script
+from .serial_orders import Outcome, SerialOrders, outcome_of
 from .symptoms import is_undeclared
 from .verdicts import Evidence, Judgement, Verdict, has_tolerated_hang, judge_run
-
-if TYPE_CHECKING:
-    from .runs import Run, RunTrial, Trial
-    from .script import Script
-    from .serial_orders import Outcome
 
 
 class OverlapJudge:

@@ -10,24 +10,19 @@ before a trial, a run with a fault, reaches that call. If the test calls `pay` t
     Action    what happens there, such as `Action.SLEEP`
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from swimring.calls import OutgoingCall
+lazy from swimring.testing.world.runtime.fault_points import Lines
 
 from .answers import COMMON_VALUES, CallResult, leaves
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from swimring.calls import OutgoingCall
-    from swimring.testing.world.runtime.fault_points import Lines
-
-    from .faults import PointFault
+lazy from .faults import PointFault
 
 NO_ANSWER: Final = "no answer"
 _LOOKS_AHEAD: Final = 3
@@ -103,7 +98,7 @@ class Step:
     """Its service, handler, key and occurrence. Unlike `number`, it stays if a loop polls more often in a trial."""
     number: int
     """Its place in the script, from 1 on. A stream shares the number of the call before it."""
-    call: OutgoingCall
+    call: "(OutgoingCall)"  # noqa: UP037 - or the class loads it
     method: str
     """How it is sent: "request", "request_once" (for ``once=True``), "cast", or "open" for a stream."""
     label: str
@@ -168,7 +163,7 @@ class Site:
     """An ``await`` or a call in the source. A call has two points, its request and its reply."""
 
     name: str
-    lines: Lines = field(default=(), compare=False)
+    lines: "(Lines)" = field(default=(), compare=False)  # noqa: UP037 - or the class loads it
     called: tuple[str, ...] = ()
     """For a call or an answer, its handler and its service. For a commit, its service."""
     caller: Caller = Caller.SERVICE

@@ -19,24 +19,17 @@ The comparison ignores the order of items, and values such as random ids and tim
 run, which makes the same calls a little later and with other random numbers: what changes there means nothing.
 """
 
-from __future__ import annotations
-
 import itertools
+from collections.abc import Hashable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final
 
-from .answers import COMMON_VALUES, leaves, plain, rows_in, shape, unordered
-from .script import NO_ANSWER
+from .answers import COMMON_VALUES, CallResult, leaves, plain, rows_in, shape, unordered
+from .runs import Role, Run, RunTrial, Serial, Trial
+from .script import NO_ANSWER, Script
 from .symptoms import failing_line, is_undeclared
 
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
-
-    from .answers import CallResult
-    from .runs import Role, Run, RunTrial, Serial, Trial
-    from .script import Script
-
-Outcome: TypeAlias = "dict[Hashable, object]"
+type Outcome = dict[Hashable, object]
 """The program's answer to each step, by the step's id, and the entry `FAILURE`."""
 FAILURE: Final = "failure"
 """The id under which an outcome says how the test has failed, or has None. It is compared like the answer of a step."""

@@ -12,9 +12,8 @@ that keeps a semaphore when a call is refused:
     verdicts.severity_of      the trial is extra, so it fails a strict search, and is a warning in any other
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple, TypeAlias
 
 import pytest
 
@@ -26,15 +25,9 @@ from .globals_check import GlobalsCheck
 from .kinds import agenda_for
 from .ordinary_trials import OrdinaryTrials
 from .reports import blind_spots
-from .runs import RunTimedOut, Trial
-from .verdicts import BREAKS_A_GLOBAL, Verdict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from .runs import RunTrial
-    from .script import Script
-    from .verdicts import Judgement
+from .runs import RunTimedOut, RunTrial, Trial
+from .script import Script
+from .verdicts import BREAKS_A_GLOBAL, Judgement, Verdict
 
 _ON_CLIENTS: Final = (
     "if the test's HTTP client gives up, let it wait and try the next node: "

@@ -17,16 +17,15 @@ For each packet, `NetworkCore.judge` asks the active faults for a `Verdict`: cut
 then waits in a queue until its time of arrival. docs/reference/simulation.md lists the differences from real networks.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import functools
 import signal
 import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -34,7 +33,7 @@ from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.signatures import signature_of
 from swimring.errors import ConfigError
 from swimring.identity import Address
-from swimring.net import Binding, Network, simulated_machine
+from swimring.net import Binding, Datagrams, Network, simulated_machine
 from swimring.testing.world.runtime.current import current_simulation, running_simulation
 from swimring.testing.world.runtime.determinism_guard import is_answering
 from swimring.testing.world.runtime.history import History
@@ -66,11 +65,6 @@ from .packet_faults import (
 from .sockets import SimulatedDatagrams, SimulatedListener
 from .streams import SimulatedStream, connect_streams
 from .trio_sockets import HostSockets, SocketLayer
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from swimring.net import Datagrams
 
 CONNECT_GIVES_UP_AFTER: Final = 127.0
 """Seconds after which a handshake without an answer fails, as on Linux by default."""

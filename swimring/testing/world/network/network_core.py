@@ -8,14 +8,14 @@ A packet is a datagram of UDP, a handshake that opens a TCP connection, or a seg
 Each fault gives it a `Verdict`, such as that it is cut off, or lost with some probability.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
+import random
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 from trio_util import RepeatedEvent
@@ -24,11 +24,6 @@ from swimring.testing.world.runtime.delivery_queue import DeliveryQueue
 from swimring.testing.world.runtime.gaps import LACKS_BLOCK, MET_NO_PACKET, Gap, open_gap_at_caller
 
 from .packet_faults import PASS, REFUSED, Fault, Latency, Packet, PacketKind, Partition, Verdict
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
-
 
 RETRANSMIT_AFTER: Final = 0.2
 """Seconds until a lost or stalled segment or handshake is sent again; doubled for each further loss, as TCP does."""

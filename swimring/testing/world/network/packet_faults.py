@@ -3,18 +3,14 @@
 Faults never affect packets within one host.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import Protocol, TypeAlias
+lazy import random
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    import random
 
 Hosts: TypeAlias = str | Iterable[str]
 """One host, or several."""

@@ -7,21 +7,18 @@ A `Life` is one run of a host's process. It knows the open sockets, and calls th
 that happens ``silently``, as when the machine is lost, peers get no reset.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from swimring.identity import Address
 from swimring.net import Datagrams, StreamListener
 
-if TYPE_CHECKING:
-    from .network_core import Life
-    from .streams import SimulatedStream
+lazy from .network_core import Life
+lazy from .streams import SimulatedStream
 
 BATCH: Final = 8
 """The most datagrams that `SimulatedDatagrams.receive` returns."""

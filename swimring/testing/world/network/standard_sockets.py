@@ -3,12 +3,11 @@
 Such a socket is simulated from its creation, and has no descriptor. Its methods that would block are refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NoReturn
 
 import trio
 
@@ -18,9 +17,6 @@ from swimring.testing.world.runtime.determinism_guard import ask, is_answering
 from swimring.testing.world.runtime.refusals import allow
 from swimring.testing.world.runtime.simulation import replace, run_simulation
 from swimring.testing.world.runtime.trio_internals import sockets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _PASSED_ON: Final = ("fileno", "getsockname", "getpeername", "setsockopt", "getsockopt", "listen", "shutdown")
 _BLOCKING: Final = (

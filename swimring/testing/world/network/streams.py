@@ -15,23 +15,18 @@ that carries TLS is ``hidden``: its content stays out of the hash by which runs 
 neither random draws nor arrival times.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
+lazy from swimring.identity import Address
+
 from .network_core import RETRANSMIT_AFTER, Life, NetworkCore
-from .packet_faults import PacketKind
-
-if TYPE_CHECKING:
-    from swimring.identity import Address
-
-    from .packet_faults import Verdict
+from .packet_faults import PacketKind, Verdict
 
 _LARGEST_READ: Final = 65_536
 _SMALLEST_PIECE: Final = 4096

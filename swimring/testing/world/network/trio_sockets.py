@@ -8,8 +8,6 @@ simulation. The *guard* is the part of a simulation that refuses real I/O, since
 it with `allow`. `is_answering` is then false, and sockets and look-ups are real.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -18,8 +16,9 @@ import os
 import socket
 import struct
 from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import trio
 
@@ -29,12 +28,8 @@ from swimring.testing.world.runtime.determinism_guard import is_answering
 from swimring.testing.world.runtime.task_gate import current_host
 
 from .standard_sockets import standard_sockets
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
-
-    from .sockets import SimulatedDatagrams, SimulatedListener
-    from .streams import SimulatedStream
+lazy from .sockets import SimulatedDatagrams, SimulatedListener
+lazy from .streams import SimulatedStream
 
 TEST_HOST: Final = "test"
 """The host of the sockets of tasks that belong to no node or process."""
@@ -67,9 +62,9 @@ class HostSockets:
     """The ways in which one life of a host opens sockets."""
 
     name: str
-    bind_listener: Callable[[Address], tuple[Address, SimulatedListener]]
-    bind_datagrams: Callable[[Address], tuple[Address, SimulatedDatagrams]]
-    connect: Callable[[int, Address], Awaitable[SimulatedStream]]
+    bind_listener: "Callable[[Address], tuple[Address, SimulatedListener]]"  # noqa: UP037 - or the class loads it
+    bind_datagrams: "Callable[[Address], tuple[Address, SimulatedDatagrams]]"  # noqa: UP037 - or the class loads it
+    connect: "Callable[[int, Address], Awaitable[SimulatedStream]]"  # noqa: UP037 - or the class loads it
 
 
 class SocketLayer(trio.abc.SocketFactory, trio.abc.HostnameResolver):

@@ -6,17 +6,13 @@ calls a built-in function as ``method(self, args, kwargs)``. With `PyObject_Call
 ``self``, this is a plain call of that function, and its exceptions pass as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import types
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _VARARGS_AND_KEYWORDS: Final = 3
 """CPython's ``METH_VARARGS | METH_KEYWORDS``: the method takes a tuple and a dictionary of arguments."""

@@ -4,30 +4,25 @@ The events come from the hooks of an `Instrument`, and not from tracing spans. A
 node, so turning tracing on could change the run of a seed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
 import os
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import trio
 
 from swimring.builtin import NAMESPACE
 from swimring.errors import DeadlineExceeded
+from swimring.identity import Key
 from swimring.instrument import Instrument
 from swimring.net import SystemHost
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from swimring.identity import Key
-    from swimring.rpc.incoming.task_inspection import RunningCall
+lazy from swimring.rpc.incoming.task_inspection import RunningCall
 
 MAX_LOGGED: Final = 50_000
 """The most events in a log."""

@@ -13,17 +13,17 @@ The searches of the stack go outwards, and stop at ``until``. That is the code o
 belong to whatever has started the simulation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import enum
 import functools
 import os
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from types import CodeType, FrameType
+from typing import Final
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 import trio
@@ -32,10 +32,6 @@ from swimring._internal.await_frames import await_frames
 from swimring._internal.platforms import library_folders
 
 from .task_gate import acting_task, current_host, parent_host, this_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import CodeType, FrameType
 
 
 class Origin(enum.Enum):

@@ -3,11 +3,9 @@
 A replaced function can outlive its run (see `replacements`). So it asks here at each call, and stores no `Simulation`.
 """
 
-from __future__ import annotations
-
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,14 +13,10 @@ from swimring.errors import ConfigError
 
 from .sweep_summary import SweepSummary
 from .timers import Marks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from .refusals import DeterminismGuard
-    from .sim_host import SimulatedHost
-    from .virtual_clock import VirtualClock
-    from .watchdog import Watchdog
+from .virtual_clock import VirtualClock
+lazy from .refusals import DeterminismGuard
+lazy from .sim_host import SimulatedHost
+lazy from .watchdog import Watchdog
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -31,8 +25,8 @@ class Simulation:
 
     seed: int
     clock: VirtualClock
-    watchdog: Watchdog
-    hosts: dict[str | None, SimulatedHost]
+    watchdog: "(Watchdog)"  # noqa: UP037 - or the class loads it
+    hosts: "dict[str | None, SimulatedHost]"  # noqa: UP037 - or the class loads it
     """The machines by name; that of the test is under None."""
     marks: Marks = field(default_factory=Marks)
     """The tasks that only wait for their next round of periodic work, such as gossip."""
@@ -40,7 +34,7 @@ class Simulation:
     """The situations and faults that this run has reached."""
     setbacks: list[Callable[[], float]] = field(default_factory=list)
     """The functions of the open blocks of `setting_clocks_back`, by which a test injects a clock that goes back."""
-    guard: DeterminismGuard | None = None
+    guard: "(DeterminismGuard | None)" = None  # noqa: UP037 - or the class loads it
     """None while the run is set up and taken down, which needs the real world."""
     at_the_end: ExitStack = field(default_factory=ExitStack)
     """Clean-ups that have to run even if the watchdog abandons their tasks, or later runs would find their changes."""

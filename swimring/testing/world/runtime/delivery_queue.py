@@ -1,22 +1,15 @@
 """The queue from which a simulation delivers packets and wakes held tasks, each at its virtual time."""
 
-from __future__ import annotations
-
 import contextvars
 import functools
 import heapq
 import itertools
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import trio
 
-from .virtual_clock import VirtualClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from .virtual_clock import Alarm
+from .virtual_clock import Alarm, VirtualClock
 
 
 class DeliveryQueue:

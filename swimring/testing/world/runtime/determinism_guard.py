@@ -18,8 +18,6 @@ Two kinds are not caught: functions that were stored elsewhere before the simula
 calls inside of extension modules.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import ctypes
@@ -35,10 +33,12 @@ import threading
 import time
 import uuid
 import zoneinfo
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from types import CodeType, FrameType, ModuleType
+from typing import Any, Final
 
 import trio
 
@@ -60,10 +60,6 @@ from .refusals import (
 from .replacements import LikeBuiltin, replace
 from .task_gate import this_thread
 from .trio_internals import sockets, thread_cache
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from types import CodeType, FrameType, ModuleType
 
 _CLOCKS: Final = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "clock_gettime",

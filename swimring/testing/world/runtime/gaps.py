@@ -8,16 +8,12 @@ closed. So a line of the test that runs in a loop, or under many seeds, is liste
 Invariant: a gap raises nothing, draws no random number and wakes no task, so it changes no run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import traceback
+from collections.abc import Iterable, Iterator
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final, TypeAlias
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from typing import Final, TypeAlias
 
 Gaps: TypeAlias = dict[str, str]
 """The line of the summary for each gap, by the gap's name. The line of a closed gap is empty."""

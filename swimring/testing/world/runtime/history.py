@@ -3,14 +3,13 @@
 The report of a failed test shows both: the faults as a list, and the events with the nodes side by side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import textwrap
 from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -18,9 +17,6 @@ from swimring.instrument import Instrument, Span, SpanKind
 
 from .gaps import LACKS_TIME, open_gap_at_caller
 from .run_counts import count_fault
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
 
 _MAX_FAULTS: Final = 200
 _MAX_EVENTS: Final = 50

@@ -7,8 +7,6 @@ A module that is first imported during a run would keep that run's `trio.sleep`,
 an import sees the process as it is outside of simulations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib
@@ -17,15 +15,13 @@ import random
 import sys
 import threading
 import types
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import trio
 
 from .call_sites import Origin, origin_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _DEPTH: Final = {Origin.USER: 5, Origin.LIBRARY: 1}
 """How many references from a module the search follows: in the user's code also into objects, classes and closures."""

@@ -5,19 +5,15 @@ by the wrong loop, and one that drew from the seeded scheduler would change the 
 replacement acts only on the simulation's own loop.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import trio
 
 from .virtual_clock import VirtualClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def is_in_other_loop() -> bool:

@@ -1,21 +1,16 @@
 """Let a simulation compare its saved states with what they load as: see `swimring.service.keys.round_trips`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swimring.service.keys import round_trips
 
 from .determinism_guard import forgetting_refusals
 from .host_answers import stopped_clocks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from .virtual_clock import VirtualClock
+from .virtual_clock import VirtualClock
 
 _MOST_POSTPONED: Final = 32
 """For each annotation, only the last samples wait."""

@@ -1,14 +1,18 @@
 """Decide whether a simulation refuses a call, and what it advises instead. `determinism_guard` intercepts the calls."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
+import socket
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Final
 from weakref import WeakSet
+
+import trio
 
 from swimring.errors import ConfigError
 
@@ -16,14 +20,6 @@ from .call_sites import CallSite, Origin, find_refused_call, find_start_of_proce
 from .killed_tasks import is_killed, is_unwinding
 from .signals import signals_of_caller
 from .task_gate import acting_task, this_thread
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-    from types import CodeType, FrameType
-
-    import trio
 
 # The advice that a refusal gives, for each kind of call. The code passes it around as ``instead``.
 FOR_CLOCK: Final = "the clock of a simulation is trio.current_time(), a node's is request.node.host.wall_ms()"

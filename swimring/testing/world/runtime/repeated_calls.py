@@ -10,24 +10,19 @@ Only such a call can reveal a handler that applies its effect twice. So the summ
 under many seeds) shows the count, and warns if it is 0.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from swimring.errors import CircuitOpen, Overloaded, Unreachable
-from swimring.identity import key_bytes
+from swimring.identity import Key, key_bytes
 from swimring.instrument import Instrument
+lazy from swimring.state import StateKey
 
 from .run_counts import count_repeats
 from .task_gate import current_host
-
-if TYPE_CHECKING:
-    from swimring.identity import Key
-    from swimring.state import StateKey
 
 _NEVER_RAN: Final = frozenset(error.__name__ for error in (Unreachable, Overloaded, CircuitOpen))
 _REPEATED_WITHIN: Final = 30.0

@@ -7,17 +7,13 @@ A replacement can outlive its run. A class may have stored it, or pytest's ``mon
 So each replacement of a public function acts as the original once its run has ended, and the next run removes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-_INHERITED: Final = object()
+_INHERITED: Final = sentinel("_INHERITED")
 _ended: Final = WeakKeyDictionary[object, tuple[object, str, object]]()
 """The replacements of earlier runs, each with the owner, the name and the original of its attribute."""
 

@@ -1,7 +1,5 @@
 """Count what the running simulation reaches. `sweep_summary` adds up the runs, and must not load Trio."""
 
-from __future__ import annotations
-
 from .current import find_simulation
 from .killed_tasks import is_unwinding
 from .sweep_summary import checked_situation

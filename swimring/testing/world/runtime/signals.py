@@ -3,17 +3,13 @@
 Nodes and the test itself keep Trio's function, and with it the signals of the real process.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, Self
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final, Self
 
 import trio
 
 from .task_gate import current_host
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
 
 _programs: Final = trio.lowlevel.RunVar[dict[str | None, "Signals"]]("swimring_signals")
 

@@ -1,7 +1,5 @@
 """A simulated machine: its clocks are virtual, and its random numbers and entropy are seeded."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

@@ -5,24 +5,19 @@ skip, and is then an obstacle. This file counts the obstacles during one wait, a
 watches. It has no task, timer or logger, so the run of a seed is the same whether it prints or not.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from .refusals import allow
 from .task_gate import host_of
 from .timers import end_of_sleep, task_of
+from .virtual_clock import Timer
 from .watchdog import location_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from .virtual_clock import Timer
 
 HOUR: Final = 3_600.0
 EXPLAIN_AFTER: Final = 10.0

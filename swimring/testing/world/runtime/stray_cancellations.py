@@ -8,11 +8,10 @@ So each nursery of a test checks the errors that it gets: the cluster's, a fixtu
 The nurseries inside of a simulated process behave as they do in a real one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 from weakref import WeakSet
 
 import trio
@@ -22,9 +21,6 @@ from swimring._internal.nested_errors import leaves_of
 from .killed_tasks import is_unwinding
 from .task_gate import host_of
 from .trio_internals import scheduler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _add_error: Final[Any] = getattr(trio.Nursery, "_add_exc", None)
 """The method by which a nursery gets the error of its block or of a task."""

@@ -4,17 +4,13 @@ A sweep runs one test under many seeds. One that passes proves little if the har
 of Antithesis' "sometimes".
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from swimring.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 
 class NeverReached(AssertionError):

@@ -4,20 +4,15 @@ Otherwise a task from `trio.lowlevel.spawn_system_task` would belong to no host:
 outlive its process. And the threads of killed processes would use up the limiter of all.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from typing import Any, Final
 
 import trio
 
 from .call_sites import note_process
 from .task_gate import assign_to, current_host
 from .trio_internals import threads
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from contextvars import Context
-
 
 _nurseries: Final = trio.lowlevel.RunVar[dict[str | None, trio.Nursery]]("swimring_system_nurseries")
 _limiters: Final = trio.lowlevel.RunVar[dict[str | None, trio.CapacityLimiter]]("swimring_thread_limiters")

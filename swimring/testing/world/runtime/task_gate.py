@@ -5,13 +5,12 @@ queue: the tasks of a stopped host wait beside it until the host continues. As w
 buffers fill meanwhile, and the tasks notice when they run again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Callable, Container, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -19,11 +18,7 @@ from swimring.errors import ConfigError
 
 from .killed_tasks import is_killed, kill_tasks, living_tasks
 from .trio_internals import scheduler
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
-
-    from .delivery_queue import DeliveryQueue
+lazy from .delivery_queue import DeliveryQueue
 
 _host: Final[ContextVar[str]] = ContextVar("simulated_host")
 

@@ -11,15 +11,14 @@ Iterations are counted separately for each group of task names. With one count f
 could add or remove an iteration, and all later decisions would then apply to the wrong tasks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math
 import re
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import trio
 
@@ -28,10 +27,6 @@ from swimring.errors import ConfigError
 from .call_sites import runs_code_of_user
 from .task_gate import parent_host
 from .trio_internals import scheduler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
 
 Decisions: TypeAlias = dict[tuple[str, ...], dict[int, int]]
 """For the names of tasks that are ready together, the decisions that are not 0, by the number of their iteration."""

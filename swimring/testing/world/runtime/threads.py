@@ -9,8 +9,6 @@ A thread that waits in a way that is not simulated would stall the event loop fo
 the event loop goes on beside it. Outside of `allow`, the task that has asked for the thread then gets an error.
 """
 
-from __future__ import annotations
-
 import contextvars
 import functools
 import io
@@ -18,7 +16,9 @@ import queue
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from types import CodeType, FrameType
+from typing import Any, Final
 
 import outcome
 import trio
@@ -31,10 +31,6 @@ from .refusals import allow, is_allowed
 from .sim_host import dice
 from .task_gate import this_thread
 from .trio_internals import threads
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
-    from types import CodeType, FrameType
 
 BLOCKED_AFTER: Final = 10.0
 """Real seconds without any use of the processor after which a thread counts as blocked, and is refused."""

@@ -11,28 +11,20 @@ for no bookkeeping.
 
 # ruff: noqa: SLF001 - Trio has no public view of its timers
 
-from __future__ import annotations
-
 import math
 import threading
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from swimring._internal.await_frames import await_frames
-from swimring._internal.upkeep import OnSkip, Upkeep
+from swimring._internal.upkeep import LeaseId, OnSkip, Upkeep
 
 from .killed_tasks import is_killed
 from .trio_internals import scheduler
-from .virtual_clock import Sleeper, VirtualClock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-
-    from swimring._internal.upkeep import LeaseId
-
-    from .virtual_clock import Timer
+from .virtual_clock import Sleeper, Timer, VirtualClock
 
 _SLEEPS: Final = frozenset({VirtualClock.sleep_until.__code__, trio.sleep_until.__code__})
 """The functions in which a task sleeps. A module that imported Trio's own before the simulation still calls that."""

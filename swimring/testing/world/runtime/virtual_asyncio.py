@@ -4,14 +4,13 @@ The loop runs in a simulated thread, which alternates with Trio's event loop. Wh
 the thread lets Trio run until the timeout has passed in virtual time, or until another thread wakes the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
 import math
 import selectors
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import trio
 
@@ -20,9 +19,6 @@ from swimring.wakeup import Wakeup
 from .task_gate import this_thread
 from .threads import SimulatedThread
 from .virtual_clock import SHORTEST_SLEEP
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def start_virtual_loop(serve: Callable[[asyncio.AbstractEventLoop], None]) -> asyncio.AbstractEventLoop:

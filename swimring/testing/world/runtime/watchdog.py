@@ -9,14 +9,13 @@ call interrupts them in spite of their shields, and after `_ROUNDS` of those it 
 simulated process that has crashed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -29,9 +28,6 @@ from .killed_tasks import interrupt, is_killed, is_unwinding, living_tasks
 from .refusals import is_allowed_in
 from .task_gate import host_of
 from .trio_internals import scheduler
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BUSY_SECONDS: Final = 6 * 3600
 """The default limit. It counts only the virtual seconds in which a timer fires, so that a long sleep is no hang."""

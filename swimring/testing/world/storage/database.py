@@ -13,29 +13,22 @@ hold a key's records and its entries in indexes.
 
 # ruff: noqa: SLF001 - the database and its links share one set of statements
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools
 import sqlite3
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import trio
 
 from swimring.errors import StorageError
-from swimring.storage import SqliteStatements
+from swimring.state import StateKey
+from swimring.storage import Ended, Row, Save, Selection, SqliteStatements, Take
 from swimring.testing.world.network.packet_faults import Latency
 from swimring.testing.world.runtime.refusals import allow
 from swimring.testing.world.runtime.simulation import dice
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
-
-    from swimring.state import StateKey
-    from swimring.storage import Ended, Row, Save, Selection, Take
-
 
 _DEFAULT_LATENCY: Final = Latency(low=0.0002, high=0.001)
 _LONGEST_SILENCE: Final = 8.0

@@ -13,11 +13,11 @@ machine, from its start to its end. Injected faults change the behaviour of a di
 | forgets | a killed process loses its unsynced data, as a lost machine does |
 """
 
-from __future__ import annotations
-
+import random
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -25,13 +25,7 @@ from swimring.errors import StoreError, StoreFull
 from swimring.net import check_content, check_file_name
 from swimring.testing.world.network.packet_faults import Latency
 from swimring.testing.world.runtime.simulation import dice
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Callable, Iterator
-
-    from swimring.testing.world.network.network_core import Life, Trace
-
+lazy from swimring.testing.world.network.network_core import Life, Trace
 
 DEFAULT_LATENCY: Final = Latency(low=0.0005, high=0.003)
 """The duration of an operation on a disk without faults."""

@@ -3,26 +3,19 @@
 The opening of `swimring.testing` has the steps by which a kind is added.
 """
 
-from __future__ import annotations
+from collections.abc import Iterator
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-from swimring.testing.exploration.search.agenda import Agenda
+from swimring.testing.exploration.search.agenda import Agenda, Candidate
 from swimring.testing.exploration.search.faults import Kind
+from swimring.testing.exploration.search.script import Script
 
 from .calls import Abandon, Break, Cancel, Clog, Defer, Delay, Leave, Lose, Mute, Orphan, Outage, Refuse
 from .clocks import Skew
 from .hosts import Blackout, Crash, Drain, Freeze, Partition, Pause, Roll, Stall
 from .overlaps import Overlap, Retry
 from .passages import ranked_passages
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.testing.exploration.search.agenda import Candidate
-    from swimring.testing.exploration.search.script import Script
-
-    from .trial_kind import TrialKind
+from .trial_kind import TrialKind
 
 __all__ = ["KINDS", "agenda_for", "candidates_of"]
 

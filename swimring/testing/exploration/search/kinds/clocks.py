@@ -2,23 +2,15 @@
 
 # ruff: noqa: ARG002, D102 - `TrialKind` has the signatures, and their docstrings
 
-from __future__ import annotations
+from collections.abc import Iterator
 
-from typing import TYPE_CHECKING
-
-from swimring.testing.exploration.search.agenda import Family, Tier
+from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.faults import Kind
-from swimring.testing.exploration.search.script import Action, Waiting
+from swimring.testing.exploration.search.runs import Run
+from swimring.testing.exploration.search.script import Action, Passage, Script, Waiting
 
 from .passages import CLOCK_READS
 from .trial_kind import TrialKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.testing.exploration.search.agenda import Candidate
-    from swimring.testing.exploration.search.runs import Run
-    from swimring.testing.exploration.search.script import Passage, Script
 
 
 class Skew(TrialKind):

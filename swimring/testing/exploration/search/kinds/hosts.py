@@ -6,25 +6,17 @@ program has had time to recover.
 
 # ruff: noqa: ARG002, D102 - `TrialKind` has the signatures, and their docstrings
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
-from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
+from swimring.testing.exploration.search.agenda import Agenda, Candidate, Family, Tier
 from swimring.testing.exploration.search.faults import HOST_FAULTS, Kind, PointFault
-from swimring.testing.exploration.search.script import AWAITS, Action, Waiting
-from swimring.testing.exploration.search.verdicts import Verdict
+from swimring.testing.exploration.search.script import AWAITS, Action, Passage, Script, Step, Waiting
+from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 
 from .passages import MOST_PASSAGES, is_reply_to_test
 from .trial_kind import TrialKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.testing.exploration.search.agenda import Agenda
-    from swimring.testing.exploration.search.script import Passage, Script, Step
-    from swimring.testing.exploration.search.verdicts import Judgement
 
 _ACTIONS_OF_HOST_FAULTS: Final = AWAITS | {Action.EXIT, Action.COMMIT, Action.ANSWER}
 

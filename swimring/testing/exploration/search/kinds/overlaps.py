@@ -2,29 +2,21 @@
 
 # ruff: noqa: ARG002, D102 - `TrialKind` has the signatures, and their docstrings
 
-from __future__ import annotations
-
 from collections import Counter
+from collections.abc import Iterator
 from itertools import pairwise, takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
+from swimring.testing.exploration.search.agenda import Agenda, Candidate, Family, Tier
 from swimring.testing.exploration.search.background_work import rivals_at
 from swimring.testing.exploration.search.faults import Kind, PointFault
-from swimring.testing.exploration.search.script import Action, Caller, Waiting
-from swimring.testing.exploration.search.verdicts import Verdict
+from swimring.testing.exploration.search.runs import Run
+from swimring.testing.exploration.search.script import Action, Caller, Passage, Script, Step, Waiting
+from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from swimring.testing.world.runtime.fault_points import describe_lines
 
 from .passages import MOST_PASSAGES, read_only_steps
 from .trial_kind import TrialKind
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.testing.exploration.search.agenda import Agenda
-    from swimring.testing.exploration.search.runs import Run
-    from swimring.testing.exploration.search.script import Passage, Script, Step
-    from swimring.testing.exploration.search.verdicts import Judgement
 
 _CAN_BE_HELD: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.TURN, Action.CALL, Action.REPLY})
 _MOST_PAGES: Final = 4

@@ -4,21 +4,15 @@ The budget seldom covers all passages, so each gets two measures. Its tier says 
 bug, and comes first. Its rank orders the passages within a tier. For both, a lower value goes earlier.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import itertools
 import linecache
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from swimring.testing.exploration.search.agenda import Tier
-from swimring.testing.exploration.search.script import AWAITS, Action, Caller, Waiting
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring.testing.exploration.search.script import Passage, Script, Site, Step
+from swimring.testing.exploration.search.script import AWAITS, Action, Caller, Passage, Script, Site, Step, Waiting
 
 MOST_PASSAGES: Final = 2
 """A point gets faults the first and the second time that it is passed. A loop would otherwise take the budget."""

@@ -2,22 +2,14 @@
 
 # ruff: noqa: ARG002 - the defaults need none of their arguments
 
-from __future__ import annotations
+from collections.abc import Iterable
+from typing import ClassVar
 
-from typing import TYPE_CHECKING, ClassVar
-
-from swimring.testing.exploration.search.agenda import Candidate
-from swimring.testing.exploration.search.faults import PointFault
-from swimring.testing.exploration.search.verdicts import Verdict
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from swimring.testing.exploration.search.agenda import Agenda, Family, Tier
-    from swimring.testing.exploration.search.faults import Kind
-    from swimring.testing.exploration.search.runs import Run
-    from swimring.testing.exploration.search.script import Passage, Script, Step
-    from swimring.testing.exploration.search.verdicts import Judgement
+from swimring.testing.exploration.search.agenda import Agenda, Candidate, Family, Tier
+from swimring.testing.exploration.search.faults import Kind, PointFault
+from swimring.testing.exploration.search.runs import Run
+from swimring.testing.exploration.search.script import Passage, Script, Step
+from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 
 
 class TrialKind:
