@@ -49,12 +49,10 @@ NOT_RUN = {
     "guard-and-audit-calls": "test_howto.py runs its tests",
     "keep-an-agents-chat": "tests/libraries/test_agents_chat.py follows it",
     "make-a-busy-key-faster": "it has no commands",
-    "replay-a-failure": "it shows the report of a test that fails, of examples/carts; tests/testing runs that example",
     "run-blocking-work": "it has no commands",
     "serve-devices-over-tcp": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",
     "serve-a-large-room": "it has no commands; test_large_room.py and test_large_rooms.py run its programs",
-    "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
     "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
     "work-beside-your-tables": "test_own_tables.py runs its program on a real PostgreSQL",
 }

@@ -306,7 +306,7 @@ async def test_the_model_of_tickets_fits_buyers_who_give_up_but_no_smaller_hall(
 
     day, history = await Day.begin(cluster, app), Operations()
     await day.run(act)
-    model = program_of("howto/test-under-partitions.md", "# tickets.py").Tickets()
+    model = program_of("reference/testing.md", "# tickets.py").Tickets()
     check_linearizable(history.calls, model)
     model.initial = 200
     with pytest.raises(NotLinearizable):
