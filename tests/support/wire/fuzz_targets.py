@@ -1,7 +1,6 @@
 """Functions that feed bytes to each decoder of untrusted input. Only `RemoteProtocolError` may escape.
 
-Each target also bounds the memory that is kept for the bytes. Hypothesis drives them in every run of the tests, and
-coverage-guided fuzzing with `nox -s fuzz -- TARGET`.
+Each target also bounds the memory that is kept for the bytes. Hypothesis drives them in tests/fuzz/test_targets.py.
 """
 
 from __future__ import annotations
