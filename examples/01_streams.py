@@ -1,7 +1,5 @@
 """A handler that yields, one with a channel, and a reply with a stream: ``python examples/01_streams.py``."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ there with the next line. This demonstration has a temporary database; ``swimrin
 the rooms from one start to the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from functools import partial

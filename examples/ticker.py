@@ -3,8 +3,6 @@
 `fastapi_gateway.py` calls these nodes. It imports this module without Trio, which only the handlers need.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -6,18 +6,17 @@ forward it to other Zipkins. `ZipkinExporter` needs neither. OpenTelemetry's own
 (https://opentelemetry.io/blog/2025/deprecating-zipkin-exporters/).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import urllib.error
 import urllib.request
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
-from swimring import Request, Service, open_node
+from swimring import Node, Request, Service, open_node
 from swimring.errors import MissingExtra
 
 try:
@@ -30,11 +29,6 @@ except ImportError as missing:
     raise MissingExtra("examples", "opentelemetry-sdk, opentelemetry-exporter-otlp-proto-http") from missing
 
 from swimring.observe.tracing import Tracing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from swimring.node import Node
 
 app = Service("shop")
 right_asked = trio.Event()

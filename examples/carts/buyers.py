@@ -1,13 +1,8 @@
 """The load of the tests: put items into carts, and check that they are there in the end."""
 
-from __future__ import annotations
+from shop import Shop
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from shop import Shop
-
-    from swimring import Node
+from swimring import Node
 
 
 class Buyers:

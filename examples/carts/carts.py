@@ -10,23 +10,16 @@ removing items (a merge would restore them without a mark for each removed item)
 partition, a complete read while neither node with a copy answers, and deleting old copies.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 from weakref import WeakKeyDictionary
 
 import trio
 from shop import Shop
 
-from swimring import Request, Service
+from swimring import Node, Request, Service
 from swimring.errors import CallError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from swimring import Node
-    from swimring.service import NodeView
+from swimring.service import NodeView
 
 app = Service("carts")
 _shelves: WeakKeyDictionary[NodeView, dict[str, set[str]]] = WeakKeyDictionary()

@@ -1,15 +1,9 @@
 """`pytest --naive` runs the same tests on the shop with the bug."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import carts
 import naive_carts
 import pytest
-
-if TYPE_CHECKING:
-    from shop import Shop
+from shop import Shop
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

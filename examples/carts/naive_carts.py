@@ -9,9 +9,6 @@ and does not ask. After a partition both sides have a cart, and neither asks. Ea
 `carts.py` is the repair.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 import trio
@@ -19,9 +16,7 @@ from shop import Shop
 
 from swimring import Request, Service
 from swimring.errors import CallError
-
-if TYPE_CHECKING:
-    from swimring.service import NodeView
+from swimring.service import NodeView
 
 app = Service("carts")
 _shelves: WeakKeyDictionary[NodeView, dict[str, set[str]]] = WeakKeyDictionary()

@@ -1,14 +1,10 @@
 """Interface of both shops, so that the same tests run on each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from swimring import Service
-    from swimring.service import Endpoint
-    from swimring.testing import Beside
+from swimring import Service
+from swimring.service import Endpoint
+from swimring.testing import Beside
 
 
 @dataclass(frozen=True, kw_only=True)

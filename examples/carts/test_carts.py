@@ -5,17 +5,11 @@ pytest test_carts.py --swimring-seeds 500         # 500 of them
 pytest --naive --swimring-seeds 200               # the shop with the bug: the lowest seed that shows it
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import trio
 from buyers import Buyers
+from shop import Shop
 
-if TYPE_CHECKING:
-    from shop import Shop
-
-    from swimring.testing import Cluster
+from swimring.testing import Cluster
 
 
 async def test_a_bad_minute_loses_nothing(cluster: Cluster, shop: Shop) -> None:

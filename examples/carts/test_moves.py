@@ -1,16 +1,10 @@
 """Nodes that come and go, planned or not; `pytest test_moves.py --swimring-real` runs this on real processes, too."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import trio
 from buyers import Buyers
+from shop import Shop
 
-if TYPE_CHECKING:
-    from shop import Shop
-
-    from swimring.testing import Cluster
+from swimring.testing import Cluster
 
 
 async def test_new_nodes_lose_nothing(cluster: Cluster, shop: Shop) -> None:

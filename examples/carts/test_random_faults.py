@@ -4,16 +4,10 @@ pytest test_random_faults.py --naive --swimring-seeds 200
 pytest test_random_faults.py --naive --swimring-seed 6 --swimring-real-faults    # that seed's faults on real processes
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from buyers import Buyers
+from shop import Shop
 
-if TYPE_CHECKING:
-    from shop import Shop
-
-    from swimring.testing import Cluster
+from swimring.testing import Cluster
 
 
 async def test_random_faults_lose_nothing(cluster: Cluster, shop: Shop) -> None:
