@@ -19,11 +19,11 @@ jobs:
       image: buildpack-deps:bookworm # .ci/install names Debian's packages
       options: --privileged --init # tests make network namespaces, and look for orphans
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # tests/compatibility takes the previous release from the history, and skips without it
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2 # also for MongoDB
+      - uses: mamba-org/setup-micromamba@v3 # also for MongoDB
         with:
           environment-name: ci
           create-args: --channel conda-forge python=3.15 nodejs=26
@@ -36,11 +36,11 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
       - run: pip install nox

@@ -34,7 +34,7 @@ from swimring.client import connect
 KEYS = 1_000
 AT_A_TIME = (1, 100)
 RESTATE = "@restatedev/restate-server", "1.8.1"
-PACKAGES = {"restate": "restate-sdk==1.5.5", "hypercorn": "hypercorn==0.18.0", "aiohttp": "aiohttp"}
+PACKAGES = {"restate": "restate-sdk==1.5.5", "hypercorn": "hypercorn==0.19.2", "aiohttp": "aiohttp"}
 STARTS_WITHIN = 60.0
 
 

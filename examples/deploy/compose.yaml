@@ -46,9 +46,9 @@ services:
     environment: { <<: *environment, SWIMRING_NAME: n3, SWIMRING_ADVERTISE: n3 }
 
   database:
-    image: postgres:17
+    image: postgres:18 # it refuses a volume of an earlier version: dump that with pg_dump, and restore it here
     environment: { POSTGRES_USER: ticker, POSTGRES_PASSWORD: "${PGPASSWORD}" }
-    volumes: ["database:/var/lib/postgresql/data"]
+    volumes: ["database:/var/lib/postgresql"]
     healthcheck:
       test: ["CMD", "pg_isready", "--host=localhost", "--username=ticker"]
       interval: 2s
