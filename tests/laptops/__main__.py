@@ -1,6 +1,7 @@
 """Checks swimring on Windows under Wine, and on an imitation of macOS: ``nox -s tool -- laptops``.
 
-It needs Debian on x86-64 with gcc and micromamba, and root if Wine is not installed yet.
+It needs Debian on x86-64 with gcc and micromamba, and root if Wine is not installed yet. If conda-forge has no
+Windows build of this version of Python, it says that Windows was skipped.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -12,7 +13,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.support.laptops.beds import ROOT, Bed, MacBed, WindowsBed
+from tests.support.laptops.beds import ROOT, Bed, MacBed, Unavailable, WindowsBed
 
 BEDS = {"macos": MacBed, "windows": WindowsBed}
 ISOLATED = ("unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--fork", "--kill-child")
@@ -95,15 +96,30 @@ def main() -> None:
     options = parser.parse_args()
     with ExitStack() as stack:
         folder = Path(options.folder or stack.enter_context(tempfile.TemporaryDirectory())).resolve()
-        beds = [BEDS[name](folder / name) for name in options.beds]
+        beds = {name: BEDS[name](folder / name) for name in options.beds}
         if options.isolated:
-            check(beds, options.steps)
+            check(list(beds.values()), options.steps)
             return
-        for bed in beds:
-            if not bed.clone.exists():
-                bed.folder.mkdir(parents=True, exist_ok=True)
+        skipped = download(beds)
+        ready = [name for name in beds if name not in skipped]
+        inside = *ISOLATED, sys.executable, *sys.orig_argv[1:], "--isolated", "--folder", folder, "--beds", *ready
+        status = subprocess.call(inside) if ready else 0
+        for name, reason in skipped.items():
+            print(f"{name} was skipped: {reason}")
+        sys.exit(status)
+
+
+def download(beds: dict[str, Bed]) -> dict[str, Unavailable]:
+    """Fetch the beds that are not there yet, and return the reason for each that cannot be had."""
+    skipped = {}
+    for name, bed in beds.items():
+        if not bed.clone.exists():
+            bed.folder.mkdir(parents=True, exist_ok=True)
+            try:
                 bed.download()
-        sys.exit(subprocess.call([*ISOLATED, sys.executable, *sys.orig_argv[1:], "--isolated", "--folder", folder]))
+            except Unavailable as reason:
+                skipped[name] = reason
+    return skipped
 
 
 def check(beds: list[Bed], steps: list[str]) -> None:

@@ -4,8 +4,8 @@
 a network namespace.
 """
 
+import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -27,6 +27,10 @@ def _run(*command, **options):
     subprocess.run(command, check=True, **options)
 
 
+class Unavailable(Exception):
+    """A system cannot be had, so its bed is skipped."""
+
+
 class Bed(ABC):
     """A system in ``folder``, with a copy of the repository in `clone`."""
 
@@ -41,7 +45,7 @@ class Bed(ABC):
 
     @abstractmethod
     def download(self) -> None:
-        """Fetch all that the system and README's commands need."""
+        """Fetch all that the system and README's commands need, or raise `Unavailable`."""
 
     @abstractmethod
     def spell(self, line: str) -> str:
@@ -95,7 +99,7 @@ class MacBed(Bed):
 class WindowsBed(Bed):
     platform = "win32"
     python = r".nox\tests\Scripts\python"
-    _VERSION = "3.14"  # conda-forge has no 3.15 for Windows yet
+    _VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -103,11 +107,14 @@ class WindowsBed(Bed):
         self._home = folder / "python"
 
     def download(self) -> None:
+        python = "--platform=win-64", "--override-channels", "--channel=conda-forge", f"python={self._VERSION}"
+        found = json.loads(subprocess.check_output(["micromamba", "search", "--json", *python]))
+        if not found["result"]["pkgs"]:
+            raise Unavailable(f"conda-forge has no Python {self._VERSION} for Windows")
         if not shutil.which("wine"):
             _run("apt-get", "update", "--quiet=2")
             _run("apt-get", "install", "--quiet=2", "--yes", "--no-install-recommends", "wine", "wine64")
-        source = "--platform=win-64", "--override-channels", "--channel=conda-forge"
-        _run("micromamba", "create", "--quiet", "--yes", "--prefix", self._home, *source, f"python={self._VERSION}")
+        _run("micromamba", "create", "--quiet", "--yes", "--prefix", self._home, *python)
         for laid_out_for_linux in ("lib", "bin"):  # Wine would take lib for Lib
             shutil.rmtree(self._home / laid_out_for_linux, ignore_errors=True)
         self._complete_wine()
@@ -137,9 +144,6 @@ class WindowsBed(Bed):
         _run("wineserver", "--persistent", **silent)  # it makes all sockets
         _run(*self.shell("exit"), **silent)
         super().start()
-        project = self.clone / "pyproject.toml"
-        lowered = f'requires-python = ">={self._VERSION}"'
-        project.write_text(re.sub(r"(?m)^requires-python = .*", lowered, project.read_text()))
 
     def spell(self, line: str) -> str:
         return line.replace("python3", "python").replace(".venv/bin/", ".venv\\Scripts\\")
