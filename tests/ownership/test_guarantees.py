@@ -9,7 +9,6 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 GUARANTEES = (ROOT / "docs" / "reference" / "guarantees.md").read_text()
-RARE_CASES = (ROOT / "docs" / "spec" / "rare-cases.md").read_text()
 TESTS = Path(__file__).with_name("guarantee-tests.md").read_text()
 
 
@@ -29,7 +28,6 @@ def test_each_named_test_exists_once() -> None:
 def test_each_statement_has_a_row_with_its_tests() -> None:
     rows = re.findall(r"(?m)^\| .+? \| `test_", TESTS)
     assert len(rows) >= 35
-    # Each of these sections is one statement.
-    rest, sections = re.subn(r"(?ms)^## (Mistakes in your code|Routine events)$.*?(?=^## )", "", GUARANTEES)
-    rare = RARE_CASES.partition("## The deploy that makes keys durable")[2]
-    assert len(rows) == count_statements(rest + rare) + sections
+    # Each of these sections is one statement, and each of its exceptions is another.
+    sections = re.findall(r"(?m)^## (Mistakes in your code|Routine events)$", GUARANTEES)
+    assert len(rows) == count_statements(GUARANTEES) + len(sections)
