@@ -1,6 +1,7 @@
-"""Finds the deploys that would run a consumer for old records, or leave waiting records without one.
+"""Finds the deploys that would run a consumer for old records, leave waiting records without one, or repeat its calls.
 
 A `Layout` has the place ``KEYS records NAME`` for each kind of records, and ``KEYS consumer NAME`` for its consumer.
+A consumer with ``batch=True`` also has ``KEYS batches NAME``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,12 +20,19 @@ _PORTIONS: Final = 8
 
 
 def find_consumer_changes(old: Layout, new: Layout) -> Iterator[str]:
-    """Yield a sentence, and one with its remedy, for each consumer that ``new`` adds to old records, or removes."""
+    """Yield a sentence, and one with its remedy, for each consumer that ``new`` adds, removes or switches."""
     yield from map(_describe_added, _gained(old, new, if_undeclared=False))
     for name in _gained(new, old, if_undeclared=True):
         yield (
             f"this deploy removes the consumer of the records {name}, or renames them, so those that wait would never "
             "be consumed. Keep that consumer until `swimring state due` shows none of them"
+        )
+    switched = _places(old, "batches") ^ _places(new, "batches")
+    for _, name in sorted(switched & _places(old, "consumer") & _places(new, "consumer")):
+        yield (
+            f"this deploy changes batch= of the consumer of the records {name}, so the calls that it has made for an "
+            "unfinished record could count twice. Name its calls with repeated_as(record.call_id) in an earlier "
+            "deploy, or wait until `swimring state due` shows none of these records, and then allow the change"
         )
 
 

@@ -447,8 +447,10 @@ def test_a_dict_that_becomes_a_class_is_refused(program, old, new, is_refused):
     assert any(loss.startswith("a dict in") for loss in found) == is_refused
 
 
-def test_a_service_without_a_class_of_the_program_has_no_layout():
-    assert layout_of(Locks("locks", durable=True).owned) is layout_of(billing(list[int]).owned) is None
+def test_a_service_without_a_class_of_the_program_has_a_plain_layout():
+    assert layout_of(Locks("locks", durable=True).owned).is_plain
+    assert layout_of(billing(list[int]).owned).is_plain
+    assert not layout_of(with_records(int).owned).is_plain
 
 
 # --------------------------------------------------------------------------------------------------------- in a cluster
