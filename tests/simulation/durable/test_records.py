@@ -291,7 +291,8 @@ def test_a_deletion_ends_all_records_at_once_and_queues_them_for_the_sweep():
     async def scenario(cluster, chats, node):
         await trio.sleep(70)  # behind the passes of the start, which would find the life, too
         await chats.run(node, "k", fill)
-        await chats.run(node, "k", delete_and_go_on)
+        with pytest.raises(HandlerFailed, match=r"written after own\.delete\(\), and is not saved"):
+            await chats.run(node, "k", delete_and_go_on)
         assert await node.call(chats.say, "k", "new") == 1
         assert await chats.texts(node, "k") == ["new"]
         await trio.sleep(61)
