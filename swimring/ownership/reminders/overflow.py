@@ -42,6 +42,7 @@ from swimring.state import (
     size_of_reminders,
     span_of,
 )
+from swimring.state.capacity import WIRE_BYTES
 from swimring.state.records import MAX_UNSAVED
 lazy from swimring.ownership.activation.activation import Activation
 
@@ -54,7 +55,7 @@ _MOST_DELETIONS: Final = 1_000
 _LARGEST_CALL: Final = MAX_STATE_BYTES - 256
 """Bytes of a call's data. With its ids, it has to fit into a record."""
 _LEAST_SPILL: Final = 2_048
-"""Bytes from which the calls of a line take much more room than a reference and a stub."""
+"""Bytes from which the calls of a failing line move before their room is needed."""
 _SPARE: Final = (StoredReminder(name=SEND, data=bytes(128), due=0.0),) * 32
 """The room for 16 stubs with their references."""
 
@@ -226,7 +227,11 @@ async def refill(key: Activation, stub: StoredReminder) -> dict[str, bytes]:
         if index is None:  # a deletion has dropped it
             return {}
         stub = stored[index]
-        calls = _delete_arrived(log, _Calls.of(stub), stored)  # further calls may have joined it meanwhile
+        calls = _Calls.of(stub)  # further calls may have joined it meanwhile
+        if not (key.lease.records and key.lease.records.is_exported):
+            calls = _delete_arrived(log, calls, stored)
+        elif calls.first == calls.end:
+            raise Overloaded("an export may need the records of calls that have arrived")
         del references[_room_for([reference for reference, _ in references], key) :]
         calls = calls._replace(first=calls.first + len(references))
         new = [reference for reference, _ in references]
@@ -292,13 +297,12 @@ def set_apart(call: StoredReminder) -> Reminders:
 
 def should_spill(key: Activation, line: list[StoredReminder]) -> bool:
     """Return whether to move the calls of a line out of the row, if its key has a stub."""
-    return bool(line[0].failures and _movable(line)) and find_obstacle(key) is None
+    return bool(line[0].failures) and size_of_reminders(_movable(line)) >= _LEAST_SPILL and find_obstacle(key) is None
 
 
 def _movable(line: Iterable[StoredReminder]) -> Reminders:
-    """Return the first calls of a line, if they would leave more room than their stub takes."""
-    calls = tuple(takewhile(_is_movable, line))
-    return calls if size_of_reminders(calls) >= _LEAST_SPILL else ()
+    """Return the first calls of a line that can become records."""
+    return tuple(takewhile(_is_movable, line))
 
 
 def _is_movable(call: StoredReminder) -> bool:
@@ -333,7 +337,8 @@ def make_room(key: Activation, state: bytes, reminders: Reminders) -> Reminders:
     with suppress(SwimringError):  # the write then fails for its size
         records.check_editable()
         moved = reminders
-        for line in sorted(filter(None, map(_movable, lines.values())), key=size_of_reminders, reverse=True):
+        gains = {line: _gain_of(line) for line in map(_movable, lines.values()) if line}
+        for line in sorted((line for line in gains if gains[line] > 0), key=gains.__getitem__, reverse=True):
             moved = _move(key, records.log, line, moved)
             if key.working.size_error(state, moved + _SPARE) is None:
                 break
@@ -345,17 +350,29 @@ def make_room(key: Activation, state: bytes, reminders: Reminders) -> Reminders:
 
 def _move(key: Activation, log: RecordLog, line: Reminders, stored: Reminders) -> Reminders:
     """Put the first calls of a line into a new segment, and return the reminders with its stub in their place."""
-    first = line[0]
-    # The row has the counts and notes of attempts, so a call that has had one stays there as a reference.
-    begun = max((number for number, call in enumerate(line, 1) if call.attempt), default=0)
-    calls = _Calls(first.id, begun, len(line))
+    entries = _entries_for(line)
+    calls = _Calls.of(entries[-1])
     for number, call in enumerate(line):
         _put(key, log, calls.record_id(number), call)
-    references = [replace(call, data=calls.refer_to(number, call.data)) for number, call in enumerate(line[:begun])]
-    index = stored.index(first)
+    index = _index_of(line[0], stored)
     moved = {call.id for call in line}
     behind = [other for other in stored[index:] if other.name != SEND or other.id not in moved]
-    return (*stored[:index], *references, _stub(first, calls), *behind)
+    return (*stored[:index], *entries, *behind)
+
+
+def _entries_for(line: Reminders) -> Reminders:
+    """Return the references and the stub that stand for these calls after their move."""
+    # The row has the counts and notes of attempts, so a call that has had one stays there as a reference.
+    begun = max((number for number, call in enumerate(line, 1) if call.attempt), default=0)
+    calls = _Calls(line[0].id, begun, len(line))
+    references = [replace(call, data=calls.refer_to(number, call.data)) for number, call in enumerate(line[:begun])]
+    return (*references, _stub(line[0], calls))
+
+
+def _gain_of(line: Reminders) -> int:
+    """Return the bytes of the row that the move of these calls frees."""
+    entries = _entries_for(line)
+    return size_of_reminders(line) - size_of_reminders(entries) + WIRE_BYTES * (len(line) - len(entries))
 
 
 def drop(stub: StoredReminder, reminders: Reminders) -> Reminders:
