@@ -81,7 +81,8 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
 def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str | None) -> dict[str, Any]:
     """Return the numbers about state on this node, and its open and tracked keys, of one service or of all."""
     numbers = asdict(ownership.statistics())
-    for only_for_metrics in "oldest_turns", "oldest_sent_calls", "waiting_records", "oldest_records", "hand_over_ratio":
+    of_queues = "waiting_records", "oldest_records", "oldest_paused_records"
+    for only_for_metrics in "oldest_turns", "oldest_sent_calls", "hand_over_ratio", *of_queues:
         del numbers[only_for_metrics]
     return {
         **numbers,

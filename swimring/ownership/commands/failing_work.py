@@ -77,19 +77,20 @@ class FailingWork:
         lagging = (key for key in schedule.consuming if key not in schedule.failing and any(self.of_key(key)))
         return [*schedule.failing, *lagging]
 
-    def measure_queues(self) -> tuple[dict[str, int], dict[str, float]]:
-        """Return by service the records that wait in open keys, and the age of the oldest that is not paused."""
+    def measure_queues(self) -> tuple[dict[str, int], dict[str, float], dict[str, float]]:
+        """Return by service the records that wait in open keys, and the ages of the oldest: not paused, and paused."""
         waiting = dict.fromkeys(self._states, 0)
         oldest = dict.fromkeys(self._states, 0.0)
+        oldest_paused = dict.fromkeys(self._states, 0.0)
         schedule = self._dispatcher.schedule
         wall_ms = self._context.wall_ms()
         for state_key in schedule.consuming:
             service, _ = state_key
             for progress in filter(None, map(progress_of, schedule.reminders_of(state_key))):
                 waiting[service] = waiting.get(service, 0) + progress.waiting
-                if not progress.is_paused:
-                    oldest[service] = max(oldest.get(service, 0.0), progress.age(wall_ms))
-        return waiting, oldest
+                ages = oldest_paused if progress.is_paused else oldest
+                ages[service] = max(ages.get(service, 0.0), progress.age(wall_ms))
+        return waiting, oldest, oldest_paused
 
     def has_failed(self, state_key: StateKey, name: str) -> bool:
         """Return whether a key on this node stores a failure of a reminder ``name``."""

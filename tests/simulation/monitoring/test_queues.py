@@ -167,12 +167,13 @@ async def test_a_handler_is_named_when_it_has_run_for_a_minute_and_can_be_droppe
     assert mail.sent == [2]
 
 
-async def test_a_consumer_that_has_put_its_record_off_is_no_finding_and_has_no_age(cluster):
+async def test_a_consumer_that_has_put_its_record_off_is_no_finding_and_has_an_age_of_its_own(cluster):
     mail = Mail()
     (port,) = await start_ports(cluster, 1, mail.app)
     await port.node.call(mail.write, "ada", ["later"])
     await trio.sleep(4)
     assert port.node.ownership_statistics().oldest_records == {"mail": 0}
+    assert port.node.ownership_statistics().oldest_paused_records == {"mail": pytest.approx(4, abs=0.1)}
     await trio.sleep(100)
     assert await port.findings() == {}
 
