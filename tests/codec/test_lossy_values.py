@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, PrivateAttr, SerializeAsAny
+from pydantic import BaseModel, Field, PlainSerializer, PrivateAttr, SerializeAsAny, field_serializer
 
 from swimring import (
     ConfigError,
@@ -57,6 +57,10 @@ def set_factory(self):
     self.lowest.default_factory = lambda: math.inf
 
 
+def replace_map(self):
+    self.lowest = defaultdict(unbounded, self.lowest)
+
+
 def tender(hint, default=None, **methods):
     declared = field(default_factory=lambda: defaultdict(default)) if default else field()
     return make_dataclass("Tender", [("lowest", hint, declared)], namespace=methods)
@@ -72,6 +76,9 @@ FACTORIES = {
     "a partial": (tender(PRICES), partial(float, "inf"), True),
     "a class, where the default has another": (tender(PRICES, unbounded), float, True),
     "a class, where the constructor sets another": (tender(PRICES, __post_init__=set_factory), float, True),
+    "that of the default, which the constructor replaces": (tender(PRICES, int, __post_init__=replace_map), int, True),
+    "that of the constructor's new map": (tender(PRICES, __post_init__=replace_map), lambda: math.inf, False),
+    "a class, beside another constructor": (tender(PRICES, __post_init__=lambda self: None), float, False),
     "in an optional field": (tender(PRICES | None), unbounded, True),
     "in a dict with such a default": (tender(dict[str, float], float), unbounded, True),
     "of the inner level": (tender(NESTED), lambda: defaultdict(lambda: -1), True),
@@ -94,14 +101,40 @@ FACTORIES = {
 def test_a_defaultdict_is_not_stored_if_it_would_come_back_with_another_default(monkeypatch, case, is_production):
     kind, factory, is_refused = FACTORIES[case]
     monkeypatch.setattr(trial_runs, "_are_allowed", not is_production)
-    if is_production and case == "a class, where the constructor sets another":  # it is that of the annotation
-        is_refused = False
     value = kind(defaultdict())
     value.lowest = defaultdict(factory)
     state = StateForm(kind, setting="tenders")
     for write in [Serializer(kind).dump, partial(state.check, unknown=())] * 2:
         with refused_if(is_refused, LocalProtocolError, r"Tender\.lowest.*default of the field"):
             write(value)
+
+
+def test_production_runs_no_further_constructor_to_see_a_factory(monkeypatch):
+    monkeypatch.setattr(trial_runs, "_are_allowed", False)
+    runs = []
+    for hint, lowest in (dict[str, float], {}), (PRICES, defaultdict(float)):
+        kind = tender(hint, __post_init__=lambda self: runs.append(type(self.lowest)))
+        Serializer(kind).dump(kind(lowest))
+    assert runs.count(defaultdict) == runs.count(dict)
+
+
+@pytest.mark.parametrize("is_production", [False, True])
+@pytest.mark.parametrize("factory", [float, unbounded])
+def test_a_model_whose_validator_sets_a_factory_comes_back_with_the_written_one_or_is_refused(
+    monkeypatch, factory, is_production
+):
+    class Tender(BaseModel):
+        lowest: PRICES
+
+        def model_post_init(self, context):
+            replace_map(self)
+
+    monkeypatch.setattr(trial_runs, "_are_allowed", not is_production)
+    value, serializer = Tender(lowest={}), Serializer(Tender)
+    value.lowest = defaultdict(factory)
+    comes_back = serializer.load(encode({"lowest": {}})).lowest["tea"] == factory()
+    with refused_if(not comes_back, LocalProtocolError, "another factory"):
+        serializer.dump(value)
 
 
 def test_a_bounded_deque_does_not_pass_for_an_unbounded_one_that_was_stored_before():
@@ -315,6 +348,73 @@ def test_a_result_that_would_lose_polymorphic_fields_fails_only_in_development(m
         result.dump(value)
     monkeypatch.setattr(trial_runs, "_are_allowed", False)
     assert "digits" not in repr(result.dump(value))
+
+
+class Card(BaseModel, polymorphic_serialization=True):
+    number: str = "4000123"
+    holder: str = "ada"
+
+    @field_serializer("holder")
+    def write_holder(self, holder):
+        return holder.title()
+
+
+class ExcludedNumber(Card):
+    number: str = Field("4000123", exclude=True)
+
+
+class MaskedByMark(Card):
+    number: Annotated[str, PlainSerializer(lambda _: "*")] = "4000123"
+
+
+class MaskedByMethod(Card):
+    @field_serializer("number")
+    def mask(self, number):
+        return "*"
+
+
+class MaskedByOverride(Card):
+    @field_serializer("holder")
+    def write_holder(self, holder):
+        return "*"
+
+
+class MaskedByParent(MaskedByMethod):
+    pass
+
+
+class WithOwnSecret(Card):
+    number: str = "5000123"
+    pin: str = Field("0000", exclude=True)
+
+
+@dataclass
+class Voucher:
+    code: str = "XYZ"
+
+
+@dataclass
+class HiddenVoucher(Voucher):
+    code: Annotated[str, Field(exclude=True)] = "XYZ"
+
+
+@pytest.mark.parametrize(
+    ("hint", "kind", "is_refused"),
+    [
+        *((Card, kind, True) for kind in (ExcludedNumber, MaskedByMark, MaskedByMethod, MaskedByOverride)),
+        (Card | None, MaskedByParent, True),
+        (SerializeAsAny[Voucher], HiddenVoucher, True),
+        (MaskedByMethod, MaskedByParent, False),
+        (ExcludedNumber, ExcludedNumber, False),
+        (Card, WithOwnSecret, False),
+        (Card, Card, False),
+        (Voucher, HiddenVoucher, False),
+    ],
+)
+def test_a_result_that_would_lose_the_mask_of_its_subclass_fails_in_production_too(monkeypatch, hint, kind, is_refused):
+    monkeypatch.setattr(trial_runs, "_are_allowed", False)
+    with refused_if(is_refused, ShapeError, rf"{kind.__name__}, which hides \w+, but would arrive as"):
+        compile_validator(hint, form=RESULT).dump(kind())
 
 
 # ---------------------------------------------------------------------------------------------------------- reminders

@@ -7,6 +7,7 @@ A factory is not stored. The reader takes one from the annotation, the default o
 
 Only a real load shows the factory. So when a place has a factory for the first time, the whole value is loaded once.
 A constructor may draw ids, so production skips that load if the annotation or the default gives the same factory.
+The constructor of the field's class may still replace it, which shows in the run that each write makes anyway.
 Factories are compared by what they make. One that may have an effect is not called, and passes.
 """
 
@@ -21,14 +22,15 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, NoneType
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 from swimring._internal.trial_runs import are_trial_runs_allowed
-from swimring.codec.values.containers import with_new_containers
+from swimring.codec.values.containers import MAPS, with_new_containers
 from swimring.codec.values.drafts import with_checks_in_place, without_read_backs
-from swimring.codec.values.validator import Convert, ShapeError, Validator, differs
+from swimring.codec.values.hints import union_members
+from swimring.codec.values.validator import Convert, ShapeError, Validator, Violation, differs
 
-from .struct_types import DataclassType
+from .struct_types import DataclassType, StructType
 from .structs import loose_struct_type
 
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes, Decimal, timedelta)
@@ -120,11 +122,32 @@ def _compare(whole: Validator, value: object) -> None:
         others = [*loaded.get(place, {}).values()]  # none in a plain dict, which fails loudly at a missing key
         for mark, factory in factories.items():
             if others and all(_make_other_values(factory, other) for other in others):
-                found = f"a defaultdict in {place.where} that would come back with another factory"
-                allowed = "the one that a reader finds: give it in the default of the field, as by "
-                allowed += "field(default_factory=lambda: defaultdict(...)), or in an `initial` without parameters"
-                raise ShapeError(found, allowed)
+                raise _refusal(place.where)
             place.note(mark)
+
+
+def refuse_replaced(written: object, rebuilt: object, where: str) -> None:
+    """Refuse the map of a field if the one that its constructor has made of it has another default."""
+    if isinstance(written, defaultdict) and isinstance(rebuilt, defaultdict):
+        factory, other = written.default_factory, rebuilt.default_factory
+        if factory is not other and _make_other_values(factory, other):
+            raise _refusal(where)
+
+
+def _refusal(where: str) -> Violation:
+    allowed = "the one that a reader finds: give it in the default of the field, as by "
+    allowed += "field(default_factory=lambda: defaultdict(...)), or in an `initial` without parameters"
+    return Violation(f"a defaultdict in {where} that would come back with another factory", allowed)
+
+
+def fields_with_factories(found: StructType) -> list[str]:
+    """Return the fields to which their annotation or their default may give a factory."""
+    names = []
+    for field in found.fields:
+        kinds = (defaultdict,) if field.factory in (None, dict) else MAPS
+        if any((get_origin(member) or member) in kinds for member in union_members(field.hint)):
+            names.append(field.name)
+    return names
 
 
 def _gives(load: Convert, factory: object) -> bool:

@@ -1,17 +1,21 @@
 """The fields that the codec leaves out for web clients, as pydantic does. Other programs get all of a value."""
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, get_origin
 
+from swimring._internal.trial_runs import are_trial_runs_allowed
 from swimring.codec.values.constraints import is_field_info
-from swimring.codec.values.hints import is_from, options_of, peel, split
-from swimring.codec.values.validator import Form, Validator
+from swimring.codec.values.hints import is_from, options_of, own_annotations, peel, split
+from swimring.codec.values.validator import Form, Validator, Violation, distinct_names
 
 from .delegation_choice import FirmRefusal
+from .objects import has_further_fields
 from .struct_types import ClassType, Field, StructType
-from .structs import all_classes_in, all_parts_of, open_variables, walk
+from .structs import all_classes_in, all_parts_of, loose_struct_type, open_variables, walk
 
 
 def is_excluded(annotation: object) -> bool:
@@ -86,6 +90,67 @@ def serialized_names(kind: type) -> Iterator[str]:
     for decorator in decorators:
         if hasattr(decorator, "when_used"):
             yield from getattr(decorator, "fields", "*")
+
+
+def hidden_fields(found: StructType) -> set[str]:
+    """Return the fields that web clients do not get as they are: a part is withheld, a secret, or has a serializer."""
+
+    def has_hidden_part(annotation: object) -> bool:
+        for hint, marks, inner in walk(annotation):
+            is_secret = hasattr(get_origin(hint) or hint, "get_secret_value")
+            if is_secret or any(map(_hides, marks)) or (inner is not None and _hidden_by_class(inner)):
+                return True
+        return False
+
+    return _hidden_by_class(found) | {field.name for field in found.fields if has_hidden_part(field.hint)}
+
+
+def _hidden_by_class(found: StructType) -> set[str]:
+    serialized = set(serialized_names(found.kind))
+    return {
+        field.name
+        for field in found.fields
+        if is_withheld(field, found) or _hides(field.default) or not serialized.isdisjoint((field.name, "*"))
+    }
+
+
+def refusing_lost_fields(made: Validator, found: ClassType) -> Validator:
+    """Return the validator of a result whose class asks pydantic to write its objects by the rules of their subclasses.
+
+    Production sends the declared class, as for any result, since a failure there would follow a stored write. Only a
+    leak is worse: a route would write that class, without the masks of the subclass.
+    """
+
+    def dump(value: object) -> object:
+        kind: type = type(value)
+        if kind is not found.kind and found.is_instance(value):
+            name, base = distinct_names(kind, found.kind)
+            if hidden := _hidden_by_subclass(kind, found):
+                allowed = f"{base} itself: declare {name} instead, or return a {base} whose values you have masked"
+                raise Violation(f"{name}, which hides {min(hidden)}, but would arrive as {base}", allowed)
+            if are_trial_runs_allowed() and has_further_fields(kind, found.kind):
+                allowed = f"{base} itself: declare {name} too, which publishes its fields to all callers and web "
+                allowed += f"clients; or return a {base}"
+                raise Violation(f"{name}, which would arrive as {base}, although that is polymorphic", allowed)
+        return made.dump(value)
+
+    return replace(made, dump=dump)
+
+
+@lru_cache(maxsize=1024)
+def _hidden_by_subclass(kind: type, base: StructType) -> set[str]:
+    """Return the fields of ``base`` that its subclass ``kind`` hides in a way of its own."""
+    if (found := loose_struct_type(kind)) is None:
+        return set()
+    bodies = [each for each in kind.__mro__ if each not in base.kind.__mro__]
+    changed = {name for body in bodies for name in own_annotations(body)}
+    changed.update(Counter(serialized_names(kind)) - Counter(serialized_names(base.kind)))
+    if (methods := getattr(kind, "__pydantic_decorators__", None)) is not None:
+        for name, serializer in (methods.field_serializers | methods.model_serializers).items():
+            if any(name in vars(body) for body in bodies):  # it may override one of the base
+                changed.update(getattr(serializer.info, "fields", "*"))
+    shown = {field.name for field in base.fields if not is_withheld(field, base)}
+    return hidden_fields(found) & (shown if "*" in changed else shown & changed)
 
 
 def without_withheld(whole: Validator, found: StructType, form: Form) -> Validator:
