@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Annotated, NewType, TypedDict
 
 import pytest
-from pydantic import BaseModel, Field, PlainSerializer, field_serializer, model_serializer
+from pydantic import BaseModel, Field, PlainSerializer, computed_field, field_serializer, model_serializer
 
 from swimring import ConfigError, Service, asgi
 from swimring.asgi.generated_routes.json_types import JsonType
@@ -164,6 +164,35 @@ def test_the_refusal_names_the_type_that_pydantic_cannot_write(part, name):
 
     with pytest.raises(ConfigError, match=name):
         asgi.routes(returning(Customer))
+
+
+class Renamed(BaseModel):
+    name: str = Field("ada", alias="userName")
+
+
+class Computed(BaseModel):
+    @computed_field
+    def vip(self) -> bool:
+        return True
+
+
+class ReadByAlias(BaseModel):
+    name: str = Field("ada", validation_alias="userName")
+    note: str = Field("", alias="userNote", exclude=True)
+
+
+@pytest.mark.parametrize("part", [Money, defaultdict[str, Decimal]])
+@pytest.mark.parametrize(("model", "name"), [(Renamed, "Renamed.name"), (Computed, "Computed.vip")])
+def test_an_alias_or_a_computed_field_beside_such_a_type_gets_no_route(part, model, name):
+    with pytest.raises(ConfigError, match=f"{name} beside a type that pydantic cannot write"):
+        asgi.routes(returning(tuple[model, part]))
+    assert not JsonType(tuple[model, part], is_input=True).is_of_pydantic
+
+
+def test_a_model_that_loses_nothing_may_stand_beside_such_a_type_and_the_remedy_keeps_an_alias():
+    spent = defaultdict(Decimal, tea=Decimal("1.5"))
+    assert answer(tuple[ReadByAlias, defaultdict[str, Decimal]], (ReadByAlias(), spent)).startswith('[{"name":"ada"},')
+    assert answer(tuple[Renamed, dict[str, Decimal]], (Renamed(), spent)) == '[{"userName":"ada"},{"tea":"1.5"}]'
 
 
 def test_an_input_may_have_both():

@@ -1,6 +1,7 @@
 """Keeps a route from showing a value that a serializer masks, such as a card number.
 
-Only pydantic runs serializers. So pydantic writes each answer that has one, and a route is refused if it cannot.
+Only pydantic runs serializers. So pydantic writes each answer that has one, and a route is refused if it cannot. The
+same goes for the aliases and computed fields of a model, which the codec would drop.
 """
 
 from typing import Any
@@ -8,7 +9,8 @@ from typing import Any
 from pydantic import PydanticUserError, TypeAdapter
 
 from swimring.codec import struct_type
-from swimring.codec.classes.web_answers import is_excluded, refuse_shown
+from swimring.codec.classes.structs import walk
+from swimring.codec.classes.web_answers import is_excluded, is_withheld, refuse_shown
 from swimring.codec.schemas.contract_marks import has_any_serializer
 from swimring.errors import ConfigError
 from swimring.service import BaseEndpoint, argument_hints
@@ -22,14 +24,32 @@ def masking_adapter(hint: Any) -> TypeAdapter[Any] | None:
     """
     if not has_any_serializer(hint):
         return None
+    allowed = "a class without serializers, whose values the handler has masked. Only pydantic runs serializers"
+    return _adapter(hint, "a serializer", allowed)
+
+
+def renaming_adapter(hint: Any) -> TypeAdapter[Any] | None:
+    """Do as `masking_adapter` for an answer whose models have aliases or computed fields."""
+    for _hint, _marks, found in walk(hint, enters=lambda field, owner: not is_withheld(field, owner)):
+        if found is None or not hasattr(found.kind, "__pydantic_decorators__"):
+            continue
+        infos = found.kind.__pydantic_fields__.items()
+        renamed = [name for name, info in infos if info.serialization_alias not in (None, name) and not info.exclude]
+        for name in [*renamed, *found.kind.__pydantic_decorators__.computed_fields]:
+            allowed = "types that pydantic can write, such as dict in place of defaultdict; or a class without aliases "
+            allowed += "and computed fields"
+            return _adapter(hint, f"the alias or computed field {found.name}.{name}", allowed)
+    return None
+
+
+def _adapter(hint: Any, needing: str, allowed: str) -> TypeAdapter[Any]:
     refuse_shown(hint)
     try:
         adapter = TypeAdapter[Any](hint)
         adapter.json_schema(mode="serialization")  # only a test
     except PydanticUserError as error:
         reason = error.message.partition(". ")[0]  # its first sentence names the type
-        found = f"a serializer beside a type that pydantic cannot write ({reason})"
-        allowed = "a class without serializers, whose values the handler has masked. Only pydantic runs serializers"
+        found = f"{needing} beside a type that pydantic cannot write ({reason})"
         raise ConfigError(f"{hint} in the answer of a route", found, allowed) from error
     return adapter
 
