@@ -431,6 +431,9 @@ FORMER_DICTS = {
     "in a list": (list[dict[str, int]], list[POLL], True),
     "in a dict": (dict[str, dict[str, int]], dict[str, POLL], True),
     "in a field": (account(held=dict), account(held=POLL), True),
+    "one of its items": (dict[str, POLL], POLL, True),
+    "one of its items, in a field": (account(held=list[dict[str, POLL]]), account(held=list[POLL]), True),
+    "a list that was allowed before": (dict[str, POLL] | list[POLL], list[POLL], False),
     "with an upgrade": (dict[str, int], upgrade(2, lambda old: {"votes": old})(account(votes=dict[str, int])), False),
     "a RootModel": (dict[str, int], pydantic.RootModel[dict[str, int]], False),
     "another map": (dict[str, int], Counter[str], False),
@@ -445,6 +448,32 @@ def test_a_dict_that_becomes_a_class_is_refused(program, old, new, is_refused):
     found = losses(program(old), program(new))
     assert bool(found) == is_refused
     assert any(loss.startswith("a dict in") for loss in found) == is_refused
+
+
+def profile(extra="allow", private=None, **fields):
+    base = type("Base", (pydantic.BaseModel,), {"model_config": {"extra": extra}, **(private or {})})
+    return pydantic.create_model("Profile", __base__=base, cents=(int, 0), **fields)
+
+
+EXCLUDED = (str, pydantic.Field("", exclude=True))
+NEW_HIDDEN_FIELDS = {
+    "an excluded field": (profile(), profile(pin=EXCLUDED), True),
+    "a secret": (profile(), profile(pin=(pydantic.SecretStr | None, None)), True),
+    "a private attribute": (profile(), profile(private={"_pin": ""}), True),
+    "inside a new field": (profile(), profile(card=(profile("ignore", pin=EXCLUDED) | None, None)), True),
+    "while the option goes": (profile(), profile("ignore", pin=EXCLUDED), True),
+    "after the option has gone": (profile("ignore"), profile("ignore", pin=EXCLUDED), False),
+    "while the option comes": (profile("ignore"), profile(pin=EXCLUDED), False),
+    "a field that is shown": (profile(pin=EXCLUDED), profile(pin=EXCLUDED, city=(str, "")), False),
+    "beside a private one": (profile(private={"_pin": ""}), profile(private={"_pin": ""}, city=(str, "")), False),
+    "a field that was shown": (profile(pin=(str, "")), profile(pin=EXCLUDED), False),
+}
+
+
+@pytest.mark.parametrize(("old", "new", "is_refused"), NEW_HIDDEN_FIELDS.values(), ids=NEW_HIDDEN_FIELDS)
+def test_a_model_that_allows_extra_fields_gains_no_hidden_one(old, new, is_refused):
+    found = losses(billing(old), billing(new))
+    assert ["would show as an extra field" in loss for loss in found] == [True] * is_refused
 
 
 def test_a_service_without_a_class_of_the_program_has_a_plain_layout():
@@ -538,6 +567,24 @@ async def test_after_a_stop_the_database_decides_and_the_option_is_needed_once(c
         assert await charge(one, 0) == 500
         await one.drain()
     assert [getattr(record, "event", "") for record in caplog.records].count("field.renamed") == 1
+
+
+@each_place
+async def test_a_dict_that_becomes_its_item_starts_only_as_a_rollback(cluster, place):
+    item, items = billing(account(held=POLL), place), billing(account(held=dict[str, POLL]), place)
+    [one] = await cluster.start(1, items)
+    await assert_refused(cluster, item, r"a dict in Account\.held becomes Poll")
+    one = await roll(cluster, one, item, allow_field_changes=True)
+    await roll(cluster, await roll(cluster, one, items), item)
+
+
+async def test_a_new_private_attribute_starts_once_extra_fields_are_no_longer_allowed(cluster):
+    [one] = await cluster.start(1, billing(profile()))
+    await charge(one, 500)
+    with_pin = billing(profile("ignore", private={"_pin": ""}))
+    await assert_refused(cluster, with_pin, 'gains the hidden or masked field _pin.*Remove extra="allow"')
+    one = await roll(cluster, one, billing(profile("ignore")))
+    assert await charge(await roll(cluster, one, with_pin), 1) == 501
 
 
 async def test_a_database_without_keys_refuses_nothing(cluster):
