@@ -3,6 +3,7 @@
 The seed also chooses the caller, the storage and the fault. Seed 0 is a sample, and ``--seeds 17`` has all of them.
 """
 
+import annotationlib
 import inspect
 import itertools
 import math
@@ -42,7 +43,8 @@ def methods_of_recipes():
             is_public = name == "__anext__" or not name.startswith("_")
             is_inherited = any(getattr(base, name, None) is function for base in cls.__mro__[1:] if base in classes)
             if is_public and not is_inherited and function.__module__.startswith(recipes.__name__):
-                yield f"{cls.__name__}.{name}", function, str(function.__annotations__.get("return"))
+                annotations = annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
+                yield f"{cls.__name__}.{name}", function, annotations.get("return", "")
 
 
 @pytest.mark.quick
