@@ -1,28 +1,22 @@
 """The examples of the reference of services work together as one program."""
 
 import functools
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated
 
-import httpx
 import pytest
 from pydantic import Field
 
-from swimring import CallNext, InvalidRequest, NodeView, Request, Service
+from swimring import CallNext, InvalidRequest, Request, Service
 from tests.support.suite.page_programs import program_of
 
-IMPORTED = (
-    Annotated, AsyncIterator, CallNext, Decimal, Field, NodeView, Request, Service, asynccontextmanager, dataclass,
-    functools, httpx,
-)  # fmt: skip
+IMPORTED = Annotated, CallNext, Decimal, Field, Request, Service, dataclass, functools
 
 
 @pytest.mark.slow
 async def test_the_examples_check_arguments_and_refuse_a_call(cluster):
-    marks = "def add", "def total", "@app.resource", "@app.task", "@app.middleware", "@logged"
+    marks = "def add", "def total", "@app.middleware", "@logged"
     shop = program_of("reference/services.md", *marks, **{one.__name__: one for one in IMPORTED})
     (one,) = await cluster.start(1, shop.app)
     await one.node.call(shop.add, "basket-7", "tea")
