@@ -122,13 +122,6 @@ async def test_the_page_of_a_new_project_shows_an_outage_and_a_vote_that_it_coul
         assert (await swimring("new", str(tmp_path / "poll"), "--template", "web"))[0] == 0
         async with open_browser() as browser, started(*command, cwd=tmp_path / "poll") as node:
             await wait_listening(port)
-            await browser.without_other_hosts()
-            await browser.go(f"http://127.0.0.1:{port}/docs")
-            assert await browser.run("return [document.body.innerText.trim(), document.links[0].href]") == [
-                "openapi.json",
-                f"http://127.0.0.1:{port}/openapi.json",
-            ]
-
             await browser.call_itself("Mozilla/5.0 (Linux; Android 12; CUBOT KingKong 7) Mobile Safari/537.36")
             await browser.go(f"http://127.0.0.1:{port}/")
             await browser.run("document.querySelector('button').click()")

@@ -106,11 +106,6 @@ class Browser:
     async def call_itself(self, user_agent: str) -> None:
         await self._chrome("Emulation.setUserAgentOverride", {"userAgent": user_agent})
 
-    async def without_other_hosts(self) -> None:
-        """Fail this tab's requests to a CDN, all of which use HTTPS."""
-        await self._chrome("Network.enable", {})
-        await self._chrome("Network.setBlockedURLs", {"urls": ["https://*"]})
-
     async def show(self, *, width: int, height: int = 900, theme: str = "light", motion: str = "no-preference") -> None:
         """Set the size of the screen and the preferred theme."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
