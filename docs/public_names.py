@@ -1,4 +1,4 @@
-"""The names that the table "What is public" promises, and the Sphinx directive that shows those of a module."""
+"""The names that the section "What is public" promises, and the Sphinx directive that shows those of a module."""
 
 import importlib
 import inspect
@@ -8,6 +8,8 @@ from pathlib import Path
 TABLE = Path(__file__).parent / "reference" / "api" / "index.md"
 SHOWN_FIRST = ("swimring.errors", "swimring.node", "swimring.certificates", "swimring")
 """A name that several modules export is shown under the first of these."""
+WHOLLY_PUBLIC = ("swimring", "swimring.asgi", "swimring.client", "swimring.recipes", "swimring.testing")
+"""The modules whose ``__all__`` is public. The table has the names of the others."""
 INHERITED = {
     "Node": "",
     "Mesh": "",
@@ -23,7 +25,8 @@ INHERITED = {
 def names_by_module():
     """Return the public names of each module."""
     rows = re.findall(r"(?m)^\| `(.*?)` \| (.*?) \|$", TABLE.read_text().partition("## What is public")[2])
-    return {module: re.findall(r"`(.*?)`", names) for module, names in rows}
+    exported = {module: importlib.import_module(module).__all__ for module in WHOLLY_PUBLIC}
+    return exported | {module: re.findall(r"`(.*?)`", names) for module, names in rows}
 
 
 def entries_of(module):

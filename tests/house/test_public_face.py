@@ -24,13 +24,12 @@ def test_every_public_name_can_be_imported() -> None:
     assert {name: hasattr(swimring, name) for name in swimring.__all__} == dict.fromkeys(swimring.__all__, True)
 
 
-@pytest.mark.parametrize(
-    "module", ["swimring", *(f"swimring.{name}" for name in ("asgi", "client", "recipes", "testing"))]
-)
-def test_the_reference_lists_each_name_that_a_package_for_users_exports(module: str) -> None:
-    public = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "public_names.py"))["names_by_module"]()
-    errors = public["swimring.errors"] if module == "swimring" else []
-    assert set(importlib.import_module(module).__all__) - set(errors) == set(public[module])
+def test_the_reference_shows_the_modules_that_its_index_calls_public() -> None:
+    generator = runpy.run_path(str(ROOT / "docs" / "public_names.py"))
+    sentence = re.search(r"Public are all names that (.*?) export", generator["TABLE"].read_text())[1]
+    assert tuple(re.findall(r"`(.*?)`", sentence)) == generator["WHOLLY_PUBLIC"]
+    for module, names in generator["names_by_module"]().items():
+        assert [name for name in names if not hasattr(importlib.import_module(module), name)] == []
 
 
 def test_swimring_moved_is_the_error() -> None:
