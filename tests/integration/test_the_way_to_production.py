@@ -12,11 +12,12 @@ import trustme
 
 from tests.integration.test_howto_commands import machines, typed  # noqa: F401 - fixtures
 from tests.support.suite.hanging import HANGS
-from tests.support.suite.page_files import WAY, apply, blocks_of, project_before
+from tests.support.suite.page_files import DOCS, WAY, apply, blocks_of, project_before, with_its_tests
 from tests.support.web.nginx import AROUND, NGINX
 
 SHIP, DEPLOY = WAY[-2:]
-BLOCKS = blocks_of(SHIP.read_text() + DEPLOY.read_text())
+BACKUPS = (DOCS / "howto/back-up-restore-and-copy.md").read_text().replace("shop", "poll")
+BLOCKS = blocks_of(SHIP.read_text() + with_its_tests(DEPLOY) + BACKUPS)
 NAMES = "one", "two", "three"
 
 
@@ -125,7 +126,7 @@ class Production:
 
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
 async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored(machines, postgres, tmp_path):  # noqa: F811
-    create_database, _own_schema, replace_database = blocks("sql")
+    create_database, _own_schema, replace_database, *_ = blocks("sql")
     with trio.fail_after(HANGS):
         async with trio.open_nursery() as nursery:
             site = Production(machines, postgres, nursery)

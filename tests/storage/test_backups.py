@@ -15,6 +15,8 @@ from tests.support.databases.postgres_server import PASSWORD, find_programs
 from tests.support.suite.hanging import HANGS
 
 MANUAL = (Path(__file__).parents[2] / "docs/reference/durable.md").read_text()
+HOW_TO = (Path(__file__).parents[2] / "docs/howto/back-up-restore-and-copy.md").read_text()
+URL = '"$SWIMRING_STORAGE"'
 SAVES = [
     Save(key=("links", b"%d" % number), fence=Fence(1, "n1"), sequence=1, content=bytes(20_000), may_insert=True)
     for number in range(100)
@@ -52,8 +54,9 @@ async def test_sqlite(tmp_path):
 
 @pytest.mark.parametrize("only_our_tables", [False, True])
 async def test_postgresql_with_the_tables_in_the_schema_of_another_user(postgres, tmp_path, only_our_tables):
-    (dump,), (option,) = re.findall(r"^\$ (pg_dump .*)", MANUAL, re.MULTILINE), re.findall(r"`(--table=.*?)`", MANUAL)
-    (restore,) = re.findall(r"`(psql links .*?)`", MANUAL)
+    (dump,) = re.findall(r"^\$ (.*pg_dump .* > backup.sql)", HOW_TO, re.MULTILINE)
+    (option,) = re.findall(r"`(--table=.*?)`", HOW_TO)
+    (restore,) = re.findall(r"^\$ (psql .*)", HOW_TO, re.MULTILINE)
     user = original = postgres.new_database()
     restored = postgres.new_database()
     postgres.execute(f"CREATE USER {user} PASSWORD '{PASSWORD}'")
@@ -62,7 +65,7 @@ async def test_postgresql_with_the_tables_in_the_schema_of_another_user(postgres
     path = f"{find_programs()}{os.pathsep}{os.environ['PATH']}"
     options = {"cwd": tmp_path, "env": {"PATH": path, "PGHOST": str(postgres.folder), "PGUSER": "postgres"}}
     async with open_storage(postgres.url(original, f"{user}:{PASSWORD}"), cluster="c") as storage:
-        await run_under_writes(storage, dump.replace("links", f"{option * only_our_tables} {original}"), **options)
-    done = await trio.run_process(restore.replace("links", restored), shell=True, capture_stderr=True, **options)
+        await run_under_writes(storage, dump.replace(URL, f"{option * only_our_tables} {original}"), **options)
+    done = await trio.run_process(restore.replace(URL, restored), shell=True, capture_stderr=True, **options)
     assert done.stderr == b""
     await check_restored(postgres.url(restored, f"{user}:{PASSWORD}"))
