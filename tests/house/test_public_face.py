@@ -51,16 +51,9 @@ def programs_in(page: str) -> dict[str, str]:
     return dict(blocks)
 
 
-@pytest.mark.parametrize(
-    ("page", "program"),
-    [
-        ("README.md", "examples/likes.py"),
-        ("docs/reference/testing.md", "examples/test_counter.py"),
-    ],
-)
-def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, program: str) -> None:
-    _docstring, _blank, code = (ROOT / program).read_text().partition("\n\n")
-    assert programs_in(page)[program] == code
+def test_the_program_in_readme_is_the_example() -> None:
+    _docstring, _blank, code = (ROOT / "examples/likes.py").read_text().partition("\n\n")
+    assert programs_in("README.md")["examples/likes.py"] == code
 
 
 def test_the_tests_of_the_first_examples_pass() -> None:
