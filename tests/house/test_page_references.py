@@ -40,7 +40,7 @@ def test_links_of_a_page_lead_to_a_file_and_a_heading(page: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_a_page_has_no_markup_that_only_sphinx_shows(page: Path) -> None:
     text = page.read_text()
-    allowed = {"internal-limits", "metrics-table", "include", "toctree"}
+    allowed = {"internal-limits", "metrics-table", "log-events", "include", "toctree"}
     if page.parent.name == "api":
         allowed.add("eval-rst")
     assert set(re.findall(r"(?:```|:::)\{([\w-]+)\}", text)) <= allowed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import logging
 import re
+import runpy
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -43,25 +44,18 @@ def lines() -> Iterator[tuple[str, ast.Call]]:
                     pass
 
 
-def documented() -> set[str]:
-    page = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
-    specification = (ROOT / "docs" / "spec" / "admin.md").read_text()
-    lists = page.partition("## Log events")[2] + specification.partition("## Routine log events")[2]
-    explained = re.findall(r"(?m)^- `([a-z_]+\.[a-z_]+)`:", lists)
-    by_topic = re.findall(r"(?m)^- [A-Z][^:]*: (.*)", lists)
-    return {*explained, *re.findall(r"`([a-z_]+\.[a-z_]+)`", " ".join(by_topic))}
-
-
 def test_every_log_line_from_info_on_has_an_event() -> None:
     without = [where for where, call in lines() if "extra" not in {keyword.arg for keyword in call.keywords}]
     assert without == []
 
 
-def test_the_documentation_lists_exactly_the_existing_events() -> None:
-    found = set()
-    for path in sources():
-        found |= set(re.findall(r'\bevent(?:": |: str = |=)"([a-z_]+\.[a-z_]+)"', path.read_text()))
-    assert documented() == found | {f"member.{status}" for status in STATUSES}
+def test_the_manual_lists_the_existing_events_and_explains_no_others() -> None:
+    listed = set(runpy.run_path(str(ROOT / "docs" / "generated_tables.py"))["log_events"]())
+    assert {"node.joined", "handoff.lost", *(f"member.{status}" for status in STATUSES)} <= listed
+    section = (ROOT / "docs" / "reference" / "monitoring.md").read_text().partition("## Log events")[2]
+    explained = set(re.findall(r"`([a-z_]+\.[a-z_]+)`", section))
+    assert len(explained) >= 40
+    assert explained - listed == set()
 
 
 def events(caplog: pytest.LogCaptureFixture) -> list[str]:
