@@ -169,6 +169,7 @@ class RecentCalls(Instrument):
         is_reminder = cmd.startswith(REMINDER_COMMAND)
         # The phases of streams and reminders add up over a long time, and no caller waits for their end.
         is_awaited = not (call.has_streams or is_reminder)
+        is_stored = is_reminder and call.error is not None and self._is_stored(ns, cmd, call.key)
         if (job := self._traffic.job_of(ns, cmd, call.key)) is not None:
             cmd = job
             if call.error is not None and outcome == "ok":
@@ -186,7 +187,7 @@ class RecentCalls(Instrument):
             line=call.cancelled_at or (None if error is None else line_of_error(error)),
             text=None if error is None else _text_of(error),
             trace_id=None if trace is None else trace.trace_id,
-            is_stored=is_reminder and error is not None and self._is_stored(ns, cmd, call.key),
+            is_stored=is_stored,
         )
         listed = self._samples_of(ns, cmd)
         listed.add(sample, is_awaited=is_awaited)

@@ -25,7 +25,7 @@ _ADVICE: Final = {
         "mend the receiver; {look} has the error, and the call to drop",
     ),
     "reminders": (
-        "their work is not done; each is tried again after a pause, until it succeeds or is dropped",
+        "their work is not done; each runs again after a pause or at its next time, until it succeeds or is dropped",
         "mend the handler; {look} has the error, and the reminder to drop",
     ),
     "queues": (
@@ -172,6 +172,8 @@ class _Writer:
         found = f"its reminder {row.name}"
         if row.is_parked:
             found += " is parked, and" if row.failures else " is parked"
+        elif not row.failures:
+            return f"{found} has failed in its last round, with {self._error(row)}"
         return f"{found} {self._failures(row)}" if row.failures else found
 
     def describe_queue(self, row: ReminderRow, queue: Queue) -> str:
@@ -198,8 +200,10 @@ class _Writer:
 
     def _failures(self, row: ReminderRow | LineRow) -> str:
         times = "once" if row.failures == 1 else f"{row.failures:,} times"
-        error = row.error if self.for_operator else error_class(row.error)
-        return f"has failed {times}, last with {error or 'an unknown error'}"
+        return f"has failed {times}, last with {self._error(row)}"
+
+    def _error(self, row: ReminderRow | LineRow) -> str:
+        return (row.error if self.for_operator else error_class(row.error)) or "an unknown error"
 
 
 def error_class(error: str) -> str:

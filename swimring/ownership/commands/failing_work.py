@@ -142,13 +142,17 @@ class FailingWork:
         if rows is None:
             return [], False
         # A row is reserved while an attempt runs, and stays so for a while if its node dies.
-        due = Due(within=LONGEST_RESERVATION, in_any_order=True)
-        page, _ = await rows.run(methodcaller("scan", service, due, limit=MOST_ROWS, contents=True))
-        copies = []
-        for row in page.rows:
-            with suppress(LocalProtocolError):  # `state due` lists damaged rows
-                copies.append(read_content(row, now=self._context.boot_time())[0])
-        return copies, page.after is not None
+        # But the next reminders of a busy service may fill that page, and then a second has only the overdue rows.
+        copies = {}
+        for within in LONGEST_RESERVATION, 0.0:
+            due = Due(within=within, in_any_order=True)
+            page, _ = await rows.run(methodcaller("scan", service, due, limit=MOST_ROWS, contents=True))
+            for row in page.rows:
+                with suppress(LocalProtocolError):  # `state due` lists damaged rows
+                    copies[row.key], _ = read_content(row, now=self._context.boot_time())
+            if page.after is None:
+                return [*copies.values()], within != LONGEST_RESERVATION
+        return [*copies.values()], True
 
 
 def _needs_operator(queue: Queue) -> bool:

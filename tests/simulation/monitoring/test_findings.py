@@ -156,7 +156,7 @@ async def test_a_failing_job_leads_to_its_runs(cluster):
 
     (port,) = await start_ports(cluster, 1, jobs)
     await trio.sleep(25)
-    assert await port.findings() == {"faults": ["bad", "jobs job tidy"]}
+    assert await port.findings() == {"faults": ["bad", "jobs job tidy"], "reminders": ["warn", "key tidy of jobs"]}
     fault, *_ = (await port.read("/api/handler", service="jobs", handler="job tidy"))["faults"]
     assert (fault["key"], fault["outcome"]) == ("tidy", "RuntimeError")
     assert "tidy (test_findings.py:" in fault["line"]

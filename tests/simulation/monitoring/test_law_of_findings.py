@@ -5,8 +5,8 @@ import json
 import pytest
 import trio
 
-from swimring import Reminder, Request, Service
 from swimring.admin.http.cluster_report import ReportCollector
+from swimring.ownership.commands import failing_work
 from swimring.service import builtin_api
 from tests.support.monitoring.admin_ports import Ports, start_ports
 from tests.support.monitoring.failing_post import Post
@@ -19,11 +19,12 @@ KEYS = [f"box{number}" for number in range(4)]
 
 async def begin_all_work(post, node, *, durable):
     """Return the subjects that each check has to name."""
-    expected = {"reminders": set(), "sent": set(), "queues": set(), "retrying": {"flows"}}
+    expected = {"reminders": {"key tidy of jobs"}, "sent": set(), "queues": set(), "retrying": {"flows"}}
     for key in KEYS:  # each kind has keys of its own, so that none keeps the key of another open
         await node.call(post.remind, f"r{key}")
         await node.call(post.send, f"s{key}")
-        expected["reminders"].add(f"key r{key} of post")
+        await node.call(post.wind, f"w{key}")
+        expected["reminders"] |= {f"key r{key} of post", f"key w{key} of post"}
         expected["sent"].add(f"key s{key} of post")
         if durable:
             await node.call(post.write, f"c{key}")
@@ -33,10 +34,11 @@ async def begin_all_work(post, node, *, durable):
 
 
 @pytest.mark.costly
+@pytest.mark.loses_data_on_purpose  # a move cuts a round of the reminder that sets itself anew
 @pytest.mark.parametrize("durable", [True, False])
 async def test_no_report_lacks_a_finding_through_a_move_a_drain_a_crash_and_a_restart_of_all(cluster, durable):
     post, ports = Post(durable=durable), Ports()
-    watcher, leaving, crashing = await cluster.start(3, post.app, post.flows, beside=ports.serve)
+    watcher, leaving, crashing = await cluster.start(3, post.app, post.flows, post.jobs, beside=ports.serve)
     await cluster.settled()
     expected = await begin_all_work(post, watcher.node, durable=durable)
     await trio.sleep(70)
@@ -62,7 +64,7 @@ async def test_no_report_lacks_a_finding_through_a_move_a_drain_a_crash_and_a_re
                 pause *= 3
 
     async def join():
-        await cluster.start(1, post.app, post.flows, beside=ports.serve)
+        await cluster.start(1, post.app, post.flows, post.jobs, beside=ports.serve)
 
     async def crash():
         crashing.crash()
@@ -123,20 +125,36 @@ async def test_a_report_says_that_it_lacks_the_rows(cluster):
         assert set((await port.findings())["unchecked"]) == {"warn", "flows", "post"}
 
 
-async def test_a_reminder_that_sets_itself_anew_and_then_fails_stores_no_failure_and_is_a_finding(cluster):
-    app = Service("clock")
-    clocks = app.own_keys(int, replicas=0)
+@pytest.mark.parametrize("is_job", [False, True])
+async def test_a_failed_round_is_a_finding_until_a_round_succeeds_and_keeps_its_times(cluster, is_job):
+    post = Post()
+    (port,) = await start_ports(cluster, 1, post.jobs if is_job else post.app)
+    if not is_job:
+        await port.node.call(post.wind, "ada")
+    await trio.sleep(130)
+    (group,) = (group for group in await port.groups() if group["check"] != "faults")
+    (case,) = group["cases"]
+    name = "run" if is_job else "tick"
+    assert case["found"] == f"its reminder {name} has failed in its last round, with ConnectionError"
 
-    @app.on("wind")
-    async def wind(request: Request) -> None:
-        await clocks.of(request).remind("tick", after=1)
+    post.is_down = False
+    await trio.sleep(120)
+    assert len(post.delivered) == 3
+    assert await port.findings() == {}
 
-    @clocks.on_reminder("tick", once=False)
-    async def tick(request: Request, reminder: Reminder) -> None:
-        await clocks.of(request).remind("tick", after=3600)
-        raise RuntimeError
 
-    (port,) = await start_ports(cluster, 1, app)
-    await port.node.call(wind, "k")
-    await trio.sleep(100)
-    assert await port.findings() == {"background": ["warn", "clock reminder tick"]}
+async def test_the_next_reminders_of_healthy_keys_hide_no_closed_key_that_fails(cluster, monkeypatch):
+    monkeypatch.setattr(failing_work, "MOST_ROWS", 3)
+    post = Post()
+    (port,) = await start_ports(cluster, 1, post.app)
+    await port.node.call(post.remind, "zoe")
+    await trio.sleep(300)
+    post.is_down = False
+    for key in KEYS:
+        await port.node.call(post.wind, key)
+    await trio.sleep(10)
+    await port.member.drain()
+    (port,) = await start_ports(cluster, 1, post.app, paused=True)
+    assert port.node.ownership_statistics().scopes == 0
+    assert (await port.findings())["reminders"] == ["warn", "key zoe of post"]
+    assert (await ReportCollector(port.node).cluster_report())["partly_read"] == ["post"]

@@ -1,7 +1,9 @@
 """A program with each kind of stored work, which fails while `Post.is_down`. ``MARK`` stands for users' data."""
 
+import trio
+
 from swimring import DueRecord, Reminder, Request, Service
-from swimring.recipes import Step, WorkflowRun, Workflows
+from swimring.recipes import Run, Schedule, Step, WorkflowRun, Workflows
 
 
 class Post:
@@ -10,6 +12,7 @@ class Post:
         self.delivered = []
         self.app = app = Service("post")
         self.flows = Workflows("flows", tries=100)
+        self.jobs = Schedule("jobs", **({"durable": True} if durable else {"replicas": 1}))
         boxes = app.own_keys(int, sends=True, idle=5, **({"durable": True} if durable else {"replicas": 1}))
 
         def work(what):
@@ -41,6 +44,7 @@ class Post:
             await run.step(ship)
 
         self.remind, self.send, self.order = remind, send, order
+        self._add_rounds(boxes, work)
         if not durable:
             return
         letters = boxes.records("letters", str)
@@ -55,6 +59,26 @@ class Post:
             work(record.id)
 
         self.write = write
+
+    def _add_rounds(self, boxes, work):
+        """Add the work that is not retried, but runs again at its next time."""
+
+        @self.app.on("wind", once=True)
+        async def wind(request: Request) -> None:
+            await boxes.of(request).remind("tick", after=0)
+
+        @boxes.on_reminder("tick", once=False)
+        async def tick(request: Request, reminder: Reminder) -> None:
+            await boxes.of(request).remind("tick", after=40)
+            await trio.sleep(5)
+            work("tick")
+
+        @self.jobs.run("tidy", every=40)
+        async def tidy(run: Run) -> None:
+            await trio.sleep(5)
+            work("job")
+
+        self.wind = wind
 
 
 post = Post()

@@ -18,7 +18,8 @@ export function showFindings({ findings, nodes, unasked, unoffered, without_fail
   const isWell = findings.length === 0;
   summary.hidden = !isWell && limits.length === 0;
   summary.className = isWell ? "well" : "";
-  text(summary, [...(isWell ? [`All is well on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`] : []), ...limits].join(" "));
+  const verdict = unasked || older || partly.length ? "No fault was found" : "All is well";
+  text(summary, [...(isWell ? [`${verdict} on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`] : []), ...limits].join(" "));
   drawFindings(find("findings"), findings);
   const count = find("finding-count");
   count.hidden = findings.length === 0;
