@@ -9,6 +9,7 @@ import pytest
 from fastapi import Cookie, Depends, FastAPI, Header, HTTPException, Security
 
 from swimring import Channel, ConfigError, Request, Service, asgi
+from swimring.codec import FOR_WEB_SERVER
 from swimring.service import contract_source
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.values.written_contracts import check, imported
@@ -109,4 +110,23 @@ async def test_with_the_remedy_the_server_decides_and_a_class_without_marks_stay
         assert (await running.post("/office/report", {}, cookie="session=bob")).json == "bob"
         assert (await running.post("/office/report", {"me": "ada"}, cookie="session=bob")).status == 422
         assert (await running.post("/office/report", {"me": "ada"})).status == 401
+        assert (await running.post("/office/paged", {"paging": {"size": 3}})).json == 3
+
+
+@pytest.mark.parametrize("function", [annotated, as_default, generic, stream])
+@simulated
+async def test_the_node_refuses_a_client_the_parameter_whose_mark_an_old_contract_lacks(network, function):
+    app = Service("office")
+    app.on("report", idempotent=True)(function)
+    app.on("paged")(paged)
+    old = imported(contract_source(app).replace(FOR_WEB_SERVER, "no mark"))
+    web = FastAPI(lifespan=asgi.lifespan(app, cluster="test", network=network.at("a"), host=network.host("a")))
+    web.include_router(asgi.route("GET /open", old.report))
+    web.include_router(asgi.route("GET /mended", old.report, given={"me": signed_in}))
+    web.include_router(asgi.routes(old.paged))
+    async with running_program(web) as running:
+        refusal = await running.fetch("GET", "/open?me=ada")
+        assert b"given=" in refusal.body
+        assert b"ada" not in refusal.body
+        assert b'"bob"' in (await running.fetch("GET", "/mended", cookie="session=bob")).body
         assert (await running.post("/office/paged", {"paging": {"size": 3}})).json == 3
