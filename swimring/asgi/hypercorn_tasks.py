@@ -13,6 +13,9 @@ from typing import Final
 
 import trio
 
+_CLOSING: Final = 1.0
+"""Seconds that cancelled requests have to end. One whose client does not read may never end."""
+
 
 def nurseries_of_server(lifespan: trio.lowlevel.Task) -> list[trio.Nursery]:
     """Return the nurseries that the tasks above that of the lifespan have opened since its start."""
@@ -40,14 +43,16 @@ def last_deadline(server: list[trio.Nursery]) -> float:
 async def wait_requests() -> None:
     """Wait until the requests of a stopping server have ended, or it has cancelled them.
 
-    hypercorn 0.19 ends the lifespan while requests still run, and drops them as soon as the lifespan has ended.
+    hypercorn 0.19 ends the lifespan while requests still run, and drops them as soon as the lifespan has ended. The
+    wait counts towards its ``shutdown_timeout``, most of which the node needs for the hand-off.
     """
     for nursery in _closing(nurseries_of_server(trio.lowlevel.current_task())):
         if nursery.child_tasks:
             watcher = _LastTask(nursery)
             trio.lowlevel.add_instrument(watcher)
             try:
-                await watcher.has_ended.wait()
+                with trio.move_on_at(nursery.cancel_scope.deadline + _CLOSING):
+                    await watcher.has_ended.wait()
             finally:
                 trio.lowlevel.remove_instrument(watcher)
 

@@ -304,3 +304,24 @@ async def test_a_stopping_hypercorn_keeps_the_lifespan_until_its_requests_end_or
                     received = b"".join([chunk async for chunk in stream])
     assert received.endswith(b'"web"' if has_node else b'"far"') == ends
     assert not has_node or "left" in repr(node_of(program))
+
+
+async def test_a_request_that_outlasts_its_cancellation_does_not_keep_the_node_from_leaving() -> None:
+    config, stop, program = quiet_config(), trio.Event(), lone_program()
+    config.graceful_timeout = 0.05
+    config.shutdown_timeout = 2 * HANGS
+
+    @program.get("/stuck")
+    async def stuck() -> None:
+        node = node_of(program)
+        stop.set()
+        with trio.fail_after(HANGS, shield=True):
+            await node.wait_draining()
+
+    async with trio.open_nursery() as nursery:
+        (url,) = await nursery.start(partial(serve, program, config, shutdown_trigger=stop.wait))
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(b"GET /stuck HTTP/1.1\r\nHost: test\r\n\r\n")
+            await stop.wait()
+            with trio.fail_after(HANGS / 2):
+                await node_of(program).wait_draining()
