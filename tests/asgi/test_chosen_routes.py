@@ -361,6 +361,16 @@ async def test_a_guarded_route_may_take_the_paths_that_an_earlier_one_leaves(net
         assert (await web.fetch("GET", "/tabs/a/b", cookie="session=a/b")).json == "a/b a/b"
 
 
+def test_a_convertor_that_may_change_a_value_is_refused():
+    async def price(request: Request, exact: Decimal, code: str, share: Annotated[float, "of one"]) -> None: ...
+
+    handler = Service("prices").on("price")(price)
+    for parameter in "exact:float", "code:int", "code:uuid", "key:float":
+        with pytest.raises(ConfigError, match=rf"write \{{{parameter.partition(':')[0]}\}}"):
+            asgi.route(f"POST /{{{parameter}}}", handler)
+    asgi.route("POST /{key:int}/{exact}/{share:float}/{code:path}", handler)
+
+
 def test_the_document_has_each_parameter_once_and_in_its_place():
     async def logged(key: str) -> None:
         pass

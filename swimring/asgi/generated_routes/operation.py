@@ -3,16 +3,20 @@
 import re
 from dataclasses import dataclass
 from typing import Final, Self
+from uuid import UUID
 
 from starlette.convertors import CONVERTOR_TYPES
 from starlette.routing import PARAM_REGEX
 
+from swimring.codec.values.hints import split
 from swimring.errors import ConfigError
 from swimring.service import BaseEndpoint, Endpoint
 
 BODY_METHODS: Final = frozenset({"POST", "PUT", "PATCH"})
 EMPTY_STATUSES: Final = frozenset({204, 205, 304})
 """The statuses whose answers have no body (RFC 9110)."""
+_CONVERTED: Final = {":int": int, ":float": float, ":uuid": UUID}
+"""The convertors of Starlette that do not keep the text: they drop zeros, round, and change the case."""
 _FORM: Final = re.compile(r"(GET|POST|PUT|PATCH|DELETE) (/[^\s?#]*)")
 
 
@@ -45,6 +49,7 @@ class Operation:
             raise ConfigError("route", text, allowed)
         operation = cls(method=found[1], path=found[2], status=status, is_chosen=True)
         operation._check_path()
+        operation._check_convertors(handler)
         operation._check_handler(handler)
         return operation
 
@@ -70,6 +75,17 @@ class Operation:
                 raise ConfigError(str(self), f"{name} twice", "each parameter stands once in a path")
             if convertor and convertor[1:] not in CONVERTOR_TYPES:
                 raise ConfigError(str(self), convertor[1:], f"a convertor of Starlette: {', '.join(CONVERTOR_TYPES)}")
+
+    def _check_convertors(self, handler: BaseEndpoint[...]) -> None:
+        """Refuse a convertor that would change a value. A key that is an integer or a UUID gets one spelling."""
+        for name, convertor in PARAM_REGEX.findall(self.path):
+            if name in handler.signature.fields and convertor in _CONVERTED:
+                is_exact = split(handler.signature.fields[name])[0] is _CONVERTED[convertor]
+            else:
+                is_exact = (name, convertor) != ("key", ":float")
+            if not is_exact:
+                allowed = f"it may change the value: write {{{name}}}, which is read exactly"
+                raise ConfigError(str(self), f"{convertor} for a parameter of another type", allowed)
 
     def _check_handler(self, handler: BaseEndpoint[...]) -> None:
         if not isinstance(handler, Endpoint):
