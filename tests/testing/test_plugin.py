@@ -122,6 +122,15 @@ def report_in(out: str) -> str:
     return re.split(r"-{5,} ?", out.partition("Captured simulated cluster call")[2])[1]
 
 
+def test_a_failure_shows_its_cause(project: Project) -> None:
+    output = project.run("""
+async def test_it(cluster):
+    raise RuntimeError("no order") from LookupError("no " + "stock")
+""")
+    assert "LookupError: no stock" in output
+    assert "ExceptionGroup" not in output
+
+
 def test_a_replay_sees_the_same(project: Project) -> None:
     source = FAULTS.format("print(cluster.network.trace.digest); assert False")
 

@@ -93,7 +93,8 @@ class OnProcesses(Place):
         except BaseException as error:  # noqa: BLE001 - re-raised; the report is for every kind of failure
             if cluster is not None:
                 self.report = real_report(cluster, replay_command(item), error)
-            raise _single_error(error) from None
+            single = _single_error(error)
+            raise single from single.__cause__
 
 
 class Simulated(Place):

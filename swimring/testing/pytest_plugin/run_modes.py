@@ -81,7 +81,6 @@ class Once:
         return SimulatedRun(watched=self._is_drawn)
 
     def conclude(self, test: ClusterTest, run: SimulatedRun) -> None:
-
         __tracebackhide__ = True
         test.item.add_report_section("call", "simulated cluster", report_run(test, run, cause=self._cause_of(run)))
         findings = self._findings(test.item, run)
@@ -90,7 +89,7 @@ class Once:
         elif findings:
             test.item.add_report_section("call", _FOLLOW_UP, _follow_up(test, findings))
         if run.error is not None:
-            raise run.error from None
+            raise run.error from run.error.__cause__
 
     def _cause_of(self, run: SimulatedRun) -> str:
         return ""
@@ -178,7 +177,6 @@ class Twice:
         return run
 
     def conclude(self, test: ClusterTest, run: SimulatedRun) -> None:
-
         __tracebackhide__ = True
         first = self._first
         if first is not None and not isinstance(run.error, KeyboardInterrupt):
@@ -192,7 +190,6 @@ class Sweep(Once):
     """``--swimring-seeds``, in the process of the user. It reports the lowest seed that fails."""
 
     def begin(self, test: ClusterTest, nextitem: pytest.Item | None) -> bool:
-
         if not _can_rerun(test):
             return False
         item = test.item
