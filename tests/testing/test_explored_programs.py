@@ -105,6 +105,60 @@ def test_an_accepted_name_says_that_it_hides_a_lost_reply():
     assert "trials left out); 1 with a lost reply" in summary_of(lending(), only="refuse", accepted=["shelf"])
 
 
+def checking_out(fallback, allowed, *, refunds=False):
+    """Return a test that allows some pairs of an order's status and its charge."""
+    shop, bank = Service("shop"), Service("bank")
+    charges = bank.own_keys(int, durable=True)
+
+    @bank.on("charge", idempotent=True)
+    async def charge(request: Request, cents: int) -> None:
+        charges.of(request).state = cents
+
+    @bank.on("charged", idempotent=True)
+    async def charged(request: Request) -> int:
+        return charges.of(request).state
+
+    @shop.on("order", idempotent=True)
+    async def order(request: Request) -> str:
+        try:
+            await request.node.call(charge, "ada", 5)
+        except CallError as error:
+            if refunds:
+                await request.node.call(charge, "ada", 0)
+            return fallback(error)
+        return "paid"
+
+    async def test(cluster):
+        node = await start(cluster, shop, bank)
+        assert (await node.call(order, "ada"), await node.call(charged, "ada")) in [("paid", 5), *allowed]
+
+    return test
+
+
+@pytest.mark.slow
+def test_denied_effect():
+    search = explore(checking_out(lambda _: "failed", [("failed", 0)]), 1, only="lose at the reply of bank")
+    assert search.summary()[0].startswith("fails with a lost connection at the reply of bank charge")
+    assert "as if the call had been refused, but the call has run" in search.explanation[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("test", "verdict"),
+    [
+        (checking_out(lambda _: "failed", [("failed", 0)], refunds=True), "1 of 1 faults survived"),
+        (checking_out(lambda _: "pending", [("pending", 0), ("pending", 5)]), "1 of 1 faults survived"),
+        (checking_out(lambda _: "pending", []), "warns with"),
+        (checking_out(lambda error: "unknown" if error.maybe_executed else "failed", [("failed", 0)]), "warns with"),
+    ],
+    ids=["undone", "allowed by the test", "a test without fallbacks", "told apart from a refusal"],
+)
+def test_a_sound_answer_to_a_lost_reply_fails_no_test(test, verdict):
+    search = explore(test, 1, only="lose at the reply of bank")
+    assert search.failure is None
+    assert verdict in "\n".join(search.summary())
+
+
 def quoting(fallback):
     """Return a test of a shop that gives its pricing a second."""
     shop, pricing = Service("shop"), Service("pricing")

@@ -56,6 +56,7 @@ The code marks each named case with ``# case:``. They have tests in ``test_searc
     unchecked fault the test ends before it could notice the fault                           shows nothing
     fallback        a call between services fails, and the answer changes                    warns
     half done       after a lost reply, some answers show the effect and others do not       warns
+    denied effect   the test accepts a fallback, but not after a call that has run           the test fails
     paused callee   a pause or crash fails such a call, and a clean fallback follows         warns
     accepted call   a fallback at a name that the user has marked with ``swimring_accept``   left out, and counted
     lasting error   work in the background still repeats an error after the recovery         the test fails

@@ -10,10 +10,13 @@ the service of a book to lend it. The test asks for the loan, and then asks the 
 
 A refused call has had no effect. So the run in which the same call is refused serves as the model of "undone", and the
 test needs no further assertion. The standard name of the property is atomicity.
+
+Half-done work only warns, since the program may intend it. But a test that also passes with the refused call has said
+what "sorry" means. If it fails because the same "sorry" follows a call that has run, no fallback explains that.
 """
 
 from collections.abc import Hashable
-from enum import Enum, auto
+from typing import NamedTuple
 
 from .answers import unordered
 from .faults import CALL, FAILED_OR_LATE, REPLY, Effect, Kind, PointFault
@@ -71,14 +74,47 @@ def _first_new_failure(run: Run, script: Script) -> Site | None:
     return None
 
 
-class _Result(Enum):
-    """What a failed call has led to."""
+class _Comparison(NamedTuple):
+    """The outcome of a run in which a call has failed, beside its two models."""
 
-    CLEAN_FALLBACK = auto()
-    """The step gets the answer of "undone". All other answers are those of "done", or all are those of "undone"."""
-    HALF_DONE = auto()
-    UNKNOWN = auto()
-    """Neither is shown. The trial then stays as it was: a warning for a failed call, and a bug for a crash."""
+    found: Outcome
+    done: Outcome
+    undone: Outcome
+    step_id: Hashable
+    """The step that has made the call."""
+    refusal: Trial
+    """The trial whose outcome is ``undone``."""
+
+    def is_half_done(self) -> bool:
+        """Return whether some later answers are those of "done", and others those of "undone"."""
+        return self._later_follows(self.done) and self._later_follows(self.undone)
+
+    def is_clean_fallback(self) -> bool:
+        """Return whether the step gets the answer of "undone", and all other answers follow one model."""
+        return self._is_caller_told() and (self._others_follow(self.done) or self._others_follow(self.undone))
+
+    def denies_effect(self) -> bool:
+        """Return whether the step gets the answer of "undone", a later one that of "done", and none a new answer."""
+        is_known = all(self.found[each] in (self.done[each], self.undone[each]) for each in self._in_all())
+        return is_known and self._is_caller_told() and self._later_follows(self.done)
+
+    def _in_all(self) -> set[Hashable]:
+        # A run lacks steps if it has ended at a failed assertion, as about a test double, or has polled less often.
+        return self.found.keys() & self.undone.keys() & self.done.keys()
+
+    def _telling(self) -> set[Hashable]:
+        """Return the steps whose answers differ between the models. Only these tell which the run has followed."""
+        return {each for each in self._in_all() if self.done[each] != self.undone[each]}
+
+    def _is_caller_told(self) -> bool:
+        return self.step_id in self._telling() and self.found[self.step_id] == self.undone[self.step_id]
+
+    def _later_follows(self, model: Outcome) -> bool:
+        # `FAILURE` may be among them: an assertion about a fake tells as an answer does.
+        return any(self.found[each] == model[each] for each in self._telling() - {self.step_id})
+
+    def _others_follow(self, model: Outcome) -> bool:
+        return all(self.found.get(each) == answer for each, answer in model.items() if each != self.step_id)
 
 
 class Fallbacks:
@@ -113,42 +149,30 @@ class Fallbacks:
             judgement = failure
         else:
             judgement = self._judge.judge(Trial.of((lost_reply,), self._script))
-        if judgement.verdict is not Verdict.FAILS or self._compare(judgement.run, site) is not _Result.HALF_DONE:
+        comparison = self._compare(judgement.run, site) if judgement.verdict is Verdict.FAILS else None
+        if comparison is None:
             return None
-        return judge_run(judgement.run, Evidence.HALF_DONE)
+        if comparison.denies_effect() and self._judge.judge(comparison.refusal).verdict is Verdict.SURVIVED:
+            return judge_run(judgement.run, Evidence.DENIED_EFFECT)  # case: denied effect
+        return judge_run(judgement.run, Evidence.HALF_DONE) if comparison.is_half_done() else None  # case: half done
 
     def find_clean_fallback(self, run: Run) -> Site | None:
         """Return the call that a crash, partition, pause or freeze has failed, if a clean fallback has followed."""
-        if run.hang:
-            return None
-        site = _first_new_failure(run, self._script)
-        if site is None or self._compare(run, site) is not _Result.CLEAN_FALLBACK:
-            return None
-        return site
+        site = None if run.hang else _first_new_failure(run, self._script)
+        comparison = None if site is None else self._compare(run, site)
+        return site if comparison is not None and comparison.is_clean_fallback() else None
 
-    def _compare(self, run: Run, site: Site) -> _Result:
-        """Return what the failure of the call at ``site`` has led to in ``run``."""
+    def _compare(self, run: Run, site: Site) -> _Comparison | None:
+        """Compare ``run``, in which the call at ``site`` has failed. Return None if no step makes that call."""
         step = run.passage.step
-        refusal = self._fault_at(Kind.REFUSE, CALL + site.name, step)
-        if refusal is None or step is None:
-            return _Result.UNKNOWN
+        fault = self._fault_at(Kind.REFUSE, CALL + site.name, step)
+        if fault is None or step is None:
+            return None
+        refusal = Trial.of((fault,), self._script)
         found = self._outcome(run.trial)
-        undone = self._outcome(Trial.of((refusal,), self._script))
+        undone = self._outcome(refusal)
         done = self._outcome(Trial(deadline=run.trial.deadline))
-        # A run lacks steps if it has ended at a failed assertion, as about a test double, or has polled less often.
-        in_all = found.keys() & undone.keys() & done.keys()
-
-        # Only an answer that differs between the two models tells which of them the run has followed.
-        telling = {step_id for step_id in in_all if done[step_id] != undone[step_id]}
-        later = telling - {step.id}  # `FAILURE` may be among them: an assertion about a fake tells as an answer does
-        as_done = {step_id for step_id in later if found[step_id] == done[step_id]}
-        as_undone = {step_id for step_id in later if found[step_id] == undone[step_id]}
-        if as_done and as_undone:
-            return _Result.HALF_DONE  # case: half done
-
-        is_caller_told = step.id in telling and found[step.id] == undone[step.id]
-        follows_one_model = _agree(found, done, but=step.id) or _agree(found, undone, but=step.id)
-        return _Result.CLEAN_FALLBACK if is_caller_told and follows_one_model else _Result.UNKNOWN
+        return _Comparison(found, done, undone, step.id, refusal)
 
     def _fault_at(self, kind: Kind, point: str, step: Step | None) -> PointFault | None:
         """Return a fault for the first time that ``step`` passes ``point``; None if it never does."""
@@ -163,7 +187,3 @@ class Fallbacks:
         """Return the program's answers in ``trial``. The test gets the script's, so that it reaches its end."""
         run = self._run_trial(trial.prompted(self._script))
         return {step_id: unordered(answer) for step_id, answer in outcome_of(run).items()}
-
-
-def _agree(found: Outcome, model: Outcome, *, but: Hashable) -> bool:
-    return all(found.get(step_id) == answer for step_id, answer in model.items() if step_id != but)
