@@ -128,7 +128,9 @@ def test_a_room_that_has_lost_the_event_stream_of_the_test_is_undecided(watches_
             httpx.AsyncClient(trust_env=False, verify=False, headers={"Accept": "text/event-stream"}) as client,
             client.stream("GET", f"http://{server.web_address}/rooms/watch?key=hall") as events,
         ):
-            assert events.status_code == 200
+            lines = events.aiter_lines()
+            while await anext(lines) != "data: 1":  # the status arrives before the handler has begun
+                pass
             found = [(await post(other, "/rooms/count?key=hall")).json() for _ in range(2)]
             assert found == [1, 1]
 
