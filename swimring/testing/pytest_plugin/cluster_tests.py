@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
 import pytest
-from _pytest.runner import runtestprotocol  # a private name, which other tests must not need
+lazy from _pytest.runner import runtestprotocol  # a private name, which other tests must not need
 
 lazy from swimring.testing.exploration.trials import TrialRun
 lazy from swimring.testing.failures.repeated_runs import Event, Line
