@@ -35,6 +35,11 @@ window.fetch = async (request) => {
   return { ok: answer.ok, status: answer.status, json: async () => data };
 }"""
 FOCUS = "return document.activeElement.id"
+PARTIAL_REPORT = """const [done] = arguments;
+import("./findings.js").then(({ showFindings }) => {
+  showFindings({ findings: [], nodes: [{ ownership: {} }], unoffered: [], partly_read: ["bank"] });
+  done(document.getElementById("all-well").textContent);
+})"""
 
 
 class Site:
@@ -98,6 +103,7 @@ async def test_a_stuck_sent_call_leads_to_its_sender_its_error_and_the_command_t
         await site.run_offered("--drop")
         await engineer.opens("#/overview")
         await engineer.sees("#all-well", "All is well")
+        assert (await site.browser.wait_for(PARTIAL_REPORT)).startswith("No fault was found on 1 node. So many keys")
 
 
 async def test_a_list_of_running_calls_says_where_it_is_cut_and_when_it_was_read(tmp_path):
