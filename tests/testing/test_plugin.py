@@ -608,4 +608,4 @@ async def test_it(cluster):
 def test_a_strict_exploration_fails_only_an_outbox_that_depends_on_order(project: Project, merged, fails) -> None:
     options = "--swimring-explore-strict", "--swimring-explore-faults=25", "--swimring-no-shrink"
     output = project.run(OUTBOX.replace("MERGED", merged), *options, "--swimring-processes=1")
-    assert ("'outage at" in output, "1 passed" in output) == (fails, not fails)
+    assert ("fails with Unreachable" in output, "1 passed" in output) == (fails, not fails)
