@@ -15,8 +15,8 @@ from swimring.codec.classes import field_code
 from swimring.codec.values.shortcuts import shortcuts_of
 
 Size = enum.Enum("Size", "SMALL")
-HINTS = {"sku": str, "price": Decimal, "size": Size, "note": str | None}
-WIRE = {"sku": "a", "price": Decimal(1), "size": 1, "note": None}
+HINTS = {"sku": str, "price": Decimal, "size": Size, "note": str | None, "id": int | str}
+WIRE = {"sku": "a", "price": Decimal(1), "size": 1, "note": None, "id": "a"}
 
 
 def as_dataclass(hints):
@@ -84,9 +84,25 @@ def test_the_name_of_a_field_is_never_code(name):
 @both_kinds
 def test_a_shortcut_does_not_pass_a_constraint(declare):
     positive = Annotated[int, pydantic.Field(gt=0)]
-    for hint, wrong in (positive, 0), (positive | None, 0), (list[positive], [0]):
+    for hint, wrong in (positive, 0), (positive | None, 0), (positive | str, 0), (list[positive], [0]):
         with pytest.raises(ShapeError):
             compile_validator(declare({"count": hint})).load({"count": wrong})
+
+
+@pytest.mark.parametrize("hint", [int | str, float | int, float | str | None, bool | float, bytes | Decimal | None])
+@pytest.mark.parametrize("value", [1, True, 1.5, "a", Disguised("a"), b"a", bytearray(b"a"), Decimal(1), None, []])
+def test_a_union_of_scalars_converts_a_field_as_it_does_a_lone_value(hint, value):
+    def outcome(convert):
+        try:
+            made = convert(value)
+        except ShapeError:
+            return None
+        return type(made), made
+
+    kind = as_dataclass({"id": hint})
+    lone, line = compile_validator(hint), compile_validator(kind)
+    assert outcome(lambda wire: line.load({"id": wire}).id) == outcome(lone.load)
+    assert outcome(lambda given: line.dump(kind(given))["id"]) == outcome(lone.dump)
 
 
 def test_a_wrapper_inherits_no_shortcut():
