@@ -47,6 +47,7 @@ class Box:
     parts: list[Part]
     spare: Part | None = None
     count: int = 0
+    offers: list[list[Decimal | None]] = field(default_factory=list)
 
 
 TIMES = [None, *(datetime(2026, 3, 2, tzinfo=zone) for zone in (UTC, timezone(timedelta(hours=2))))]
@@ -70,7 +71,8 @@ def draw_box(rng):
         return Part(name, rng.choice([*Size]), price, weight, rng.randbytes(2), tags, rng.random() < 0.5, at)
 
     parts = [draw_part() for _ in range(rng.randrange(4))]
-    return Box(UUID(int=rng.getrandbits(128)), parts, rng.choice([None, draw_part()]), rng.choice([0, 2**70]))
+    offers = [rng.sample([None, Decimal(1), Decimal("2.50")], rng.randrange(4)) for _ in range(rng.randrange(4))]
+    return Box(UUID(int=rng.getrandbits(128)), parts, rng.choice([None, draw_part()]), rng.choice([0, 2**70]), offers)
 
 
 def damage(wire, rng):
@@ -104,7 +106,7 @@ def test_both_ways_write_or_refuse_drawn_answers_alike():
         if number % 2:
             damage(wire, rng)
         wire = unpack(pack(wire))
-        assert outcome(direct, wire) == outcome(endpoint, wire)
+        assert outcome(direct, wire) == outcome(endpoint, wire)  # the first has to leave the value as it is
     assert 150 < ways.count(Written) < 300
 
 
@@ -115,9 +117,10 @@ def test_both_ways_send_or_refuse_drawn_arguments_alike():
 
     def outcome(reader, text):
         try:
-            fields = {"box": reader.validate_python(read_json(text))}
+            fields = {"box": reader.validate_python(sent := read_json(text))}
         except pydantic.ValidationError as error:
             return error.json()
+        assert repr(sent) == repr(read_json(text))  # a dependency may read the body, too
         ways.append(type(fields["box"]))
         message = put.message((), fields)
         return pack(message), encode(meaning_of(put, (), fields))  # the second makes the id of a call
@@ -129,6 +132,8 @@ def test_both_ways_send_or_refuse_drawn_arguments_alike():
         if number % 2:
             damage(wire, rng)
         text = json.dumps(json_form(wire, non_finite_as_text=True))
+        if number % 3 == 0:  # decimals as numbers, floats with further digits, and Python's own constant
+            text = text.replace('"1.50"', "1.50").replace(" 0.5,", " 0.50,").replace('"NaN"', "NaN")
         assert outcome(direct, text) == outcome(normal, text)
     assert 100 < ways.count(Dumped) < 400
 

@@ -6,26 +6,29 @@ scalars, without code, marks or hidden fields. A wire value is *exact* if it has
 with the very type that a dump gives.
 
 Invariant: an exact value of a plain type is what a load and a dump would make of it. So it is passed on as it is, and
-any other value takes the normal way. The test examines all objects of one class together, field by field, in C.
+any other value takes the normal way. All objects of one class are examined together, field by field, in C. The same
+pass converts the *columns* whose scalars JSON lacks.
 """
 
 import copy
+import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from decimal import Decimal
 from enum import Enum, Flag
-from itertools import chain
+from itertools import chain, islice
 from types import NoneType
 from typing import Any, Final, Literal, Union, get_origin
 from uuid import UUID
 
-from swimring.codec import ClassType, is_field_info, runs_program_code, write_json
+from swimring.codec import ClassType, JsonReader, Schemas, ShapeError, is_field_info, runs_program_code, write_json
 from swimring.codec.classes.structs import struct_type
 from swimring.codec.values.hints import inner_hints, split
 from swimring.errors import ConfigError
 lazy from swimring.service import Endpoint
 
-type _AreExact = Callable[[Sequence[Any]], bool]
+type _Convert = Callable[[Sequence[Any]], Sequence[Any]]
+"""Converts a column without changing it, or raises `NotExact`. Returns the same object if there is nothing to do."""
 
 _SCALARS: Final = (bool, int, float, str, bytes, Decimal, UUID, datetime)
 
@@ -36,89 +39,162 @@ class Written(str):
     __slots__ = ()
 
 
+class NotExact(Exception):
+    """A value has to take the normal way."""
+
+
 class _NotPlain(Exception):
     """A part of the type may change or refuse a value."""
 
 
-def find_exactness_test(hint: object) -> _AreExact | None:
-    """Return the test whether some values of ``hint`` are all exact; None if it is not plain, or that would not pay."""
-    compiler = _Compiler()
-    try:
-        are_exact = compiler.compile(hint, ())
-    except _NotPlain, ConfigError:  # the codec refuses a class that it leaves to pydantic, as for an InitVar
-        return None
-    return are_exact if compiler.has_lists_of_objects and not runs_program_code(hint) else None
+def find_exact_reader(hint: object) -> _Convert | None:
+    """Return the conversion from JSON to exact values of ``hint``; None if it is not plain, or that would not pay."""
+    return _find_conversion(hint, _reading)
 
 
 def writing_exact_results(endpoint: Endpoint[..., Any]) -> Endpoint[..., Any]:
     """Return a copy of ``endpoint`` whose calls return `Written` for an exact value; itself if that would not pay."""
-    are_exact = find_exactness_test(endpoint.signature.result)
-    if are_exact is None or endpoint.signature.returns_streams:
+    convert = _find_conversion(endpoint.signature.result, _writing)
+    if convert is None or endpoint.signature.returns_streams:
         return endpoint
 
     def load_result(value: Any) -> Any:
-        return Written(write_json(value)) if are_exact([value]) else endpoint.load_result(value)
+        try:
+            return Written(write_json(convert([value])[0]))
+        except NotExact:
+            pass
+        return endpoint.load_result(value)
 
     made = copy.copy(endpoint)
     vars(made)["load_result"] = load_result
     return made
 
 
+def _find_conversion(hint: object, of_scalar: Callable[[object], _Convert]) -> _Convert | None:
+    compiler = _Compiler(of_scalar)
+    try:
+        convert = compiler.compile(hint, ())
+    except _NotPlain, ConfigError:  # the codec refuses a class that it leaves to pydantic, as for an InitVar
+        return None
+    return convert if compiler.has_lists_of_objects and not runs_program_code(hint) else None
+
+
 class _Compiler:
-    def __init__(self) -> None:
+    def __init__(self, of_scalar: Callable[[object], _Convert]) -> None:
         self.has_lists_of_objects = False
+        self._of_scalar = of_scalar
         self._classes = 0
 
-    def compile(self, annotation: object, around: tuple[object, ...]) -> _AreExact:
-        """Return the test for several values of ``annotation``, which stands inside the types ``around``."""
+    def compile(self, annotation: object, around: tuple[object, ...]) -> _Convert:
+        """Return the conversion for a column of ``annotation``, which stands inside the types ``around``."""
         hint, marks = split(annotation)
         if marks or hint in around:
             raise _NotPlain
         around = *around, hint
         origin, arguments = get_origin(hint), inner_hints(hint)
         if hint in _SCALARS:
-            return _all_of(hint)
+            return self._of_scalar(hint)
         if origin is Literal:
-            return _all_among(arguments)
+            return _among(arguments)
         if isinstance(hint, type) and issubclass(hint, Enum) and not issubclass(hint, Flag):
-            return _all_among([member.value for member in hint])
+            return _among([member.value for member in hint])
         if origin is Union and len(arguments) == 2 and NoneType in arguments:
-            others = self.compile(next(member for member in arguments if member is not NoneType), around)
-            return lambda values: others([value for value in values if value is not None])
+            return _unless_none(self.compile(next(member for member in arguments if member is not NoneType), around))
         if origin is list and arguments:
             classes_before = self._classes
-            are_lists, items = _all_of(list), self.compile(arguments[0], around)
+            items = self.compile(arguments[0], around)
             self.has_lists_of_objects |= self._classes > classes_before
-            return lambda values: are_lists(values) and items([*chain.from_iterable(values)])
+            return _lists_of(items)
         return self._compile_class(hint, around)
 
-    def _compile_class(self, hint: object, around: tuple[object, ...]) -> _AreExact:
+    def _compile_class(self, hint: object, around: tuple[object, ...]) -> _Convert:
         kind = get_origin(hint) or hint
         is_of_stdlib = hasattr(kind, "__dataclass_fields__") and not hasattr(kind, "__pydantic_fields__")
         found = struct_type(hint, "") if is_of_stdlib else None
         if not isinstance(found, ClassType) or any(one.hidden or is_field_info(one.default) for one in found.fields):
             raise _NotPlain
         self._classes += 1
-        are_maps, names = _all_of(dict), {tuple(field.name for field in found.fields)}
-        fields = [self.compile(field.hint, around) for field in found.fields]
-
-        def are_exact(values: Sequence[Any]) -> bool:
-            if not (are_maps(values) and names.issuperset(map(tuple, values))):
-                return False
-            columns = zip(*map(dict.values, values), strict=True)
-            return all(test(column) for test, column in zip(fields, columns, strict=False))  # no values, no columns
-
-        return are_exact
+        return _maps_of({field.name: self.compile(field.hint, around) for field in found.fields})
 
 
-def _all_of(*kinds: object) -> _AreExact:
-    allowed = frozenset(kinds)
-    return lambda values: allowed.issuperset(map(type, values))
+def _are_all(kind: object, values: Sequence[Any]) -> bool:
+    return {kind}.issuperset(map(type, values))
 
 
-def _all_among(choices: Sequence[object]) -> _AreExact:
-    kinds = set(map(type, choices))
+def _require(kind: object, values: Sequence[Any]) -> Sequence[Any]:
+    if not _are_all(kind, values):
+        raise NotExact
+    return values
+
+
+def _reading(kind: object) -> _Convert:
+    read = JsonReader(Schemas(web=True).of(kind), {}, finite=True).read
+
+    def convert(values: Sequence[Any]) -> Sequence[Any]:
+        if _are_all(kind, values) and (kind is not float or math.isfinite(sum(values))):
+            return values
+        try:
+            return _require(kind, [*map(read, values)])
+        except ShapeError:  # the normal way words it, with its path
+            raise NotExact from None
+
+    return convert
+
+
+def _writing(kind: object) -> _Convert:
+    if kind is Decimal:  # `write_json` would call a function in Python for each
+        return lambda values: [*map(str, _require(kind, values))]
+    return lambda values: _require(kind, values)
+
+
+def _among(choices: Sequence[object]) -> _Convert:
+    kinds, allowed = set(map(type, choices)), frozenset(choices)
     if kinds not in ({str}, {int}):  # with several types, True would pass for 1
         raise _NotPlain
-    have_kind, allowed = _all_of(*kinds), frozenset(choices)
-    return lambda values: have_kind(values) and allowed.issuperset(values)
+
+    def convert(values: Sequence[Any]) -> Sequence[Any]:
+        if not allowed.issuperset(_require(type(choices[0]), values)):
+            raise NotExact
+        return values
+
+    return convert
+
+
+def _unless_none(convert_others: _Convert) -> _Convert:
+    def convert(values: Sequence[Any]) -> Sequence[Any]:
+        others = [value for value in values if value is not None]
+        if (made := convert_others(others)) is others:
+            return values
+        following = iter(made)
+        return [None if value is None else next(following) for value in values]
+
+    return convert
+
+
+def _lists_of(convert_items: _Convert) -> _Convert:
+    def convert(values: Sequence[Any]) -> Sequence[Any]:
+        items = [*chain.from_iterable(_require(list, values))]
+        if (made := convert_items(items)) is items:
+            return values
+        following = iter(made)
+        return [[*islice(following, len(value))] for value in values]
+
+    return convert
+
+
+def _maps_of(fields: dict[str, _Convert]) -> _Convert:
+    names = {tuple(fields)}
+
+    def convert(values: Sequence[Any]) -> Sequence[Any]:
+        if not names.issuperset(map(tuple, _require(dict, values))):
+            raise NotExact
+        maps = values
+        columns = zip(*map(dict.values, values), strict=True)
+        for (name, convert_field), column in zip(fields.items(), columns, strict=False):  # no values, no columns
+            if (made := convert_field(column)) is not column:
+                maps = [*map(dict.copy, values)] if maps is values else maps
+                for mapping, item in zip(maps, made, strict=True):
+                    mapping[name] = item
+        return maps
+
+    return convert
