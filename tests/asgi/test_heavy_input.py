@@ -141,6 +141,18 @@ async def test_each_stage_of_a_heavy_body_runs_in_a_thread(weigh, stages):
             assert stages["encode"] == ([True] if in_thread else [])  # an ordinary call packs while it converts
 
 
+@pytest.mark.parametrize("middleware", [False, True])
+async def test_the_result_of_a_heavy_call_is_packed_in_one_pass_unless_middleware_sees_it(
+    weigh, monkeypatch, middleware
+):
+    packed, original = [], inbound_calls.pack_typed
+    monkeypatch.setattr(inbound_calls, "pack_typed", lambda value: packed.append(value) or original(value))
+    async with served(make_service(middleware=middleware)) as web:
+        weigh(-1)
+        assert (await web.post("/shop/prices", {"value": ["1.50"]})).json == ["1.50"]
+    assert ([Decimal("1.50")] in packed) is not middleware
+
+
 @pytest.mark.parametrize("seconds", [math.inf, -1], ids=["light", "heavy"])
 async def test_a_result_that_the_route_cannot_read_counts_as_a_fault(weigh, seconds):
     weigh(seconds)
