@@ -181,12 +181,16 @@ class ReadByAlias(BaseModel):
     note: str = Field("", alias="userNote", exclude=True)
 
 
-@pytest.mark.parametrize("part", [Money, defaultdict[str, Decimal]])
 @pytest.mark.parametrize(("model", "name"), [(Renamed, "Renamed.name"), (Computed, "Computed.vip")])
-def test_an_alias_or_a_computed_field_beside_such_a_type_gets_no_route(part, model, name):
+def test_an_alias_or_a_computed_field_beside_such_a_defaultdict_gets_no_route(model, name):
+    part = defaultdict[str, Decimal]
     with pytest.raises(ConfigError, match=f"{name} beside a type that pydantic cannot write"):
         asgi.routes(returning(tuple[model, part]))
     assert not JsonType(tuple[model, part], is_input=True).is_of_pydantic
+
+
+def test_a_model_keeps_its_route_beside_a_class_that_pydantic_does_not_know():
+    assert answer(tuple[Renamed, Money], (Renamed(), Money(3))) == '[{"name":"ada"},3]'
 
 
 def test_a_model_that_loses_nothing_may_stand_beside_such_a_type_and_the_remedy_keeps_an_alias():

@@ -22,9 +22,8 @@ from fastapi import Body, FastAPI
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, HttpUrl, RootModel
 from typing_extensions import TypedDict
 
-from swimring import Channel, ConfigError, Converted, Request, Service, Stored, asgi, upgrade
+from swimring import Channel, Converted, Request, Service, Stored, asgi, upgrade
 from swimring.asgi.generated_routes import handler_fields
-from swimring.asgi.generated_routes.json_types import JsonType
 from swimring.asgi.generated_routes.operation import Operation
 from swimring.codec.values import json_values
 from tests.support.simulation.simulated_nodes import simulated
@@ -537,18 +536,6 @@ async def test_input_gets_its_zones_and_a_field_without_init_is_ignored(network)
         await echo.assert_refused("forbid", json.dumps({"first": meeting | {"saets": 1}}))
 
 
-def draw_type_with_route(rng):
-    """Draw again if the route is refused: the drawn models have aliases, and pydantic cannot write attrs classes."""
-    drawn = draw_type(rng, depth=2)
-    try:
-        JsonType(drawn.hint)
-    except ConfigError as error:
-        if "the alias or computed field" not in str(error):
-            raise
-        return draw_type_with_route(rng)
-    return drawn
-
-
 @pytest.mark.slow
 @simulated
 @pytest.mark.loses_data_on_purpose
@@ -565,7 +552,7 @@ async def test_a_route_takes_each_answer_of_a_route_of_the_same_type(network, se
 
     meetings = Drawn(Meeting, lambda rng: Meeting(datetime(2030, rng.randint(1, 12), 1, tzinfo=rng.choice(ZONES[2:]))))
     for name in range(50):
-        declare(name, draw_type_with_route(rng) if name else meetings)
+        declare(name, draw_type(rng, depth=2) if name else meetings)
     echo, taken = Echo({}), []
     echo.service = service
     async with echo.served(network):

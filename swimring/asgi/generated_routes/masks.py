@@ -1,10 +1,11 @@
 """Keeps a route from showing a value that a serializer masks, such as a card number.
 
 Only pydantic runs serializers. So pydantic writes each answer that has one, and a route is refused if it cannot. The
-same goes for the aliases and computed fields of a model, which the codec would drop.
+same goes for the aliases and computed fields of a model beside a defaultdict, which the codec would drop.
 """
 
-from typing import Any
+from collections import defaultdict
+from typing import Any, get_origin
 
 from pydantic import PydanticUserError, TypeAdapter
 
@@ -29,8 +30,14 @@ def masking_adapter(hint: Any) -> TypeAdapter[Any] | None:
 
 
 def renaming_adapter(hint: Any) -> TypeAdapter[Any] | None:
-    """Do as `masking_adapter` for an answer whose models have aliases or computed fields."""
-    for _hint, _marks, found in walk(hint, enters=lambda field, owner: not is_withheld(field, owner)):
+    """Do as `masking_adapter` if an answer would lose aliases or computed fields because of a defaultdict.
+
+    Beside a class that pydantic does not know, such as one of attrs, the codec's JSON is the only one there can be.
+    """
+    parts = [*walk(hint, enters=lambda field, owner: not is_withheld(field, owner))]
+    if all(_has_adapter(part) for part, _marks, _found in parts if get_origin(part) is defaultdict):
+        return None
+    for _part, _marks, found in parts:
         if found is None or not hasattr(found.kind, "__pydantic_decorators__"):
             continue
         infos = found.kind.__pydantic_fields__.items()
@@ -40,6 +47,14 @@ def renaming_adapter(hint: Any) -> TypeAdapter[Any] | None:
             allowed += "and computed fields"
             return _adapter(hint, f"the alias or computed field {found.name}.{name}", allowed)
     return None
+
+
+def _has_adapter(hint: Any) -> bool:
+    try:
+        TypeAdapter[Any](hint)
+    except PydanticUserError:
+        return False
+    return True
 
 
 def _adapter(hint: Any, needing: str, allowed: str) -> TypeAdapter[Any]:
