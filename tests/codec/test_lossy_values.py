@@ -388,6 +388,18 @@ class WithOwnSecret(Card):
     pin: str = Field("0000", exclude=True)
 
 
+class OtherHolder(Card):
+    holder: Literal["bob"] = "bob"
+
+
+class ExcludedIfLong(Card):
+    number: str = Field("4000123", exclude_if=lambda number: len(number) > 4)
+
+
+class OtherMaskedNumber(MaskedByMark):
+    number: MaskedByMark.__annotations__["number"] = "5000123"
+
+
 @dataclass
 class Voucher:
     code: str = "XYZ"
@@ -406,7 +418,10 @@ class HiddenVoucher(Voucher):
         (SerializeAsAny[Voucher], HiddenVoucher, True),
         (MaskedByMethod, MaskedByParent, False),
         (ExcludedNumber, ExcludedNumber, False),
+        (Card, ExcludedIfLong, True),
         (Card, WithOwnSecret, False),
+        (Card, OtherHolder, False),
+        (MaskedByMark, OtherMaskedNumber, False),
         (Card, Card, False),
         (Voucher, HiddenVoucher, False),
     ],

@@ -94,15 +94,15 @@ def serialized_names(kind: type) -> Iterator[str]:
 
 def hidden_fields(found: StructType) -> set[str]:
     """Return the fields that web clients do not get as they are: a part is withheld, a secret, or has a serializer."""
+    return _hidden_by_class(found) | {field.name for field in found.fields if _has_hidden_part(field.hint)}
 
-    def has_hidden_part(annotation: object) -> bool:
-        for hint, marks, inner in walk(annotation):
-            is_secret = hasattr(get_origin(hint) or hint, "get_secret_value")
-            if is_secret or any(map(_hides, marks)) or (inner is not None and _hidden_by_class(inner)):
-                return True
-        return False
 
-    return _hidden_by_class(found) | {field.name for field in found.fields if has_hidden_part(field.hint)}
+def _has_hidden_part(annotation: object) -> bool:
+    for hint, marks, inner in walk(annotation):
+        is_secret = hasattr(get_origin(hint) or hint, "get_secret_value")
+        if is_secret or any(map(_hides, marks)) or (inner is not None and _hidden_by_class(inner)):
+            return True
+    return False
 
 
 def _hidden_by_class(found: StructType) -> set[str]:
@@ -143,7 +143,15 @@ def _hidden_by_subclass(kind: type, base: StructType) -> set[str]:
     if (found := loose_struct_type(kind)) is None:
         return set()
     bodies = [each for each in kind.__mro__ if each not in base.kind.__mro__]
-    changed = {name for body in bodies for name in own_annotations(body)}
+    declared = {name for body in bodies for name in own_annotations(body)}
+    inherited = {field.name: _type_and_masks(field) for field in base.fields}
+    has_encoders = bool(options_of(kind, {}).get("json_encoders"))  # these mask by the type
+    changed = set()
+    for field in found.fields:
+        # A field that is declared again only for another default or tag needs no mask that its base lacks.
+        is_new = field.name in declared and _type_and_masks(field) != inherited.get(field.name)
+        if is_new and (has_encoders or _hides(field.default) or _has_hidden_part(field.hint)):
+            changed.add(field.name)
     changed.update(Counter(serialized_names(kind)) - Counter(serialized_names(base.kind)))
     if (methods := getattr(kind, "__pydantic_decorators__", None)) is not None:
         for name, serializer in (methods.field_serializers | methods.model_serializers).items():
@@ -151,6 +159,11 @@ def _hidden_by_subclass(kind: type, base: StructType) -> set[str]:
                 changed.update(getattr(serializer.info, "fields", "*"))
     shown = {field.name for field in base.fields if not is_withheld(field, base)}
     return hidden_fields(found) & (shown if "*" in changed else shown & changed)
+
+
+def _type_and_masks(field: Field) -> list[object]:
+    hint, marks = split(field.hint)
+    return [hint, *filter(_hides, [*marks, field.default])]
 
 
 def without_withheld(whole: Validator, found: StructType, form: Form) -> Validator:
