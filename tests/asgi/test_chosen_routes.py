@@ -371,6 +371,12 @@ def test_a_convertor_that_may_change_a_value_is_refused():
     asgi.route("POST /{key:int}/{exact}/{share:float}/{code:path}", handler)
 
 
+def test_the_convertor_of_its_type_suits_an_optional_parameter():
+    async def pages(request: Request, page: int | None = None) -> None: ...
+
+    asgi.route("GET /{key}/{page:int}", Service("books").on("pages", idempotent=True)(pages))
+
+
 def test_the_document_has_each_parameter_once_and_in_its_place():
     async def logged(key: str) -> None:
         pass

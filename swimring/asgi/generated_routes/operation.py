@@ -2,13 +2,14 @@
 
 import re
 from dataclasses import dataclass
+from types import NoneType
 from typing import Final, Self
 from uuid import UUID
 
 from starlette.convertors import CONVERTOR_TYPES
 from starlette.routing import PARAM_REGEX
 
-from swimring.codec.values.hints import split
+from swimring.codec.values.hints import union_members
 from swimring.errors import ConfigError
 from swimring.service import BaseEndpoint, Endpoint
 
@@ -80,7 +81,8 @@ class Operation:
         """Refuse a convertor that would change a value. A key that is an integer or a UUID gets one spelling."""
         for name, convertor in PARAM_REGEX.findall(self.path):
             if name in handler.signature.fields and convertor in _CONVERTED:
-                is_exact = split(handler.signature.fields[name])[0] is _CONVERTED[convertor]
+                members = union_members(handler.signature.fields[name])
+                is_exact = all(kind in (_CONVERTED[convertor], NoneType) for kind in members)
             else:
                 is_exact = (name, convertor) != ("key", ":float")
             if not is_exact:
