@@ -17,7 +17,7 @@ import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import is_dataclass, replace
 from datetime import timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
@@ -30,8 +30,7 @@ from swimring.codec.values.drafts import with_checks_in_place, without_read_back
 from swimring.codec.values.hints import union_members
 from swimring.codec.values.validator import Convert, ShapeError, Validator, Violation, differs
 
-from .struct_types import DataclassType, StructType
-from .structs import loose_struct_type
+from .struct_types import DataclassType, StructType, dataclass_type
 
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes, Decimal, timedelta)
 _CLASSES: Final = (*_SCALARS, list, tuple, set, frozenset, dict, deque, defaultdict, Counter, OrderedDict)
@@ -206,12 +205,22 @@ def _used_by(factory: Any) -> list[object] | None:
         named = [factory.__globals__.get(name, vars(builtins).get(name, ...)) for name in names]
         defaults = [*(factory.__defaults__ or ()), *(factory.__kwdefaults__ or {}).values()]
         return [*named, *defaults, *(cell.cell_contents for cell in factory.__closure__ or ())]
-    found = loose_struct_type(factory)
+    found = _describe(factory) if isinstance(factory, type) else None
     if type(found) is not DataclassType or found.has_checks or found.has_only_setter or found.descriptors:
         return None
     if found.kind.__new__ is not object.__new__ or found.kind.__eq__ is object.__eq__:
         return None
     return [field.factory for field in found.fields]
+
+
+@lru_cache(maxsize=1024)
+def _describe(kind: type) -> StructType | None:
+    """Describe a dataclass that is not pydantic's."""
+    return (
+        dataclass_type(kind, kind.__name__)
+        if is_dataclass(kind) and "__pydantic_validator__" not in vars(kind)
+        else None
+    )
 
 
 @lru_cache(maxsize=1024)
