@@ -16,11 +16,11 @@ import pytest
 import trio
 
 from swimring._internal.nested_errors import leaves_of
-
-# From the package, which then loads all its names: an import inside of a simulation would change its first run.
-from swimring.testing import open_real_cluster, open_sim_cluster, run_simulation
 from swimring.testing.failures.repeated_runs import StepRecorder, recording_lines
 from swimring.testing.processes.steady_clock import SteadyClock
+
+# That module loads the whole kit: an import inside of a simulation would change its first run.
+from swimring.testing.public_names import open_real_cluster, open_sim_cluster, run_simulation
 from swimring.testing.world.runtime.determinism_guard import note_temporary
 from swimring.testing.world.runtime.gaps import open_gap
 from swimring.testing.world.runtime.slow_waits import explaining_to
