@@ -41,8 +41,7 @@ class Allowance(Enum):
     LATE_CALL_IN_MEMORY = "repetitions.md", "**runs again**, and logs `once.uncertain`"
     LATE_AMBIGUOUS_CALL = (
         "repetitions.md",
-        "In both cases, an identical call within a minute gets the earlier answer. "
-        "After that minute, the node logs `once.ambiguous`, and the call *may* run again",
+        "An identical call within a minute gets the earlier answer, and a later one *may* run again",
     )
 
     def __init__(self, page, rule):
