@@ -7,11 +7,12 @@ from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
 
+import pydantic
 import pytest
 import trio
 from bson import json_util
 
-from swimring import ConfigError, HandlerFailed, Service, __version__, open_node
+from swimring import ConfigError, HandlerFailed, InvalidRequest, Service, __version__, open_node
 from swimring.access.access_file import read_access_file
 from swimring.service.recipe_interface import is_worded
 from swimring.storage.database_copy import copy_database
@@ -119,16 +120,16 @@ async def check_workflows(node, minor):
         assert await shop.speech.result(node, "failing") == "interrupted"
 
 
-async def read_book(node, key, *, until=None):
-    """Return the items of a key of the till, as soon as they have the item ``until``."""
-    async with node.open(shop.book, key) as books:
+async def read_book(node, key, *, until=None, handler=shop.book):
+    """Return the items of a key of the till, or of ``handler``, as soon as they have the item ``until``."""
+    async with node.open(handler, key) as books:
         async for items in books:
             if until is None or until in items:
                 return items
     raise AssertionError
 
 
-async def check_waiting_messages(node):
+async def check_waiting_messages(node, minor):
     """Check what an operator sees while the node is paused."""
     lines = map(json.loads, (await run_command(node, "export", "post")).splitlines())
     waiting = {line["key"]: line.get("reminders") for line in lines if "key" in line}
@@ -140,6 +141,11 @@ async def check_waiting_messages(node):
     assert "the till is closed" in calls[0]["error"]
     assert [message["line"] for message in waiting["editor"]] == [""] * 3
     assert "the list is closed" in waiting["editor"][0]["error"]
+    if minor >= 18:
+        failing = {one["key"]: one for one in json.loads(await run_command(node, "due", "--json"))["consumers"]}
+        spans = {key: (one["first"], one["last"], one["waiting"]) for key, one in failing.items()}
+        assert spans == {"letters": (2, 2, 2), "slips": (6, 105, 250)}
+        assert "the desk is closed" in failing["letters"]["error"]
 
 
 async def check_messages(node):
@@ -193,6 +199,33 @@ async def check_repeated_call(node):
     assert await shop.ticket.result(node, "repeated") == ("seat 7", "by post")
 
 
+async def check_backlogs(node):
+    assert await read_book(node, "letters", until="waiting", handler=shop.filed) == shop.LETTERS
+    call_ids = await read_book(node, "ids of letters")  # the failing letter has made its call before
+    assert len(call_ids) == len(set(call_ids)) == len(shop.LETTERS)
+    assert await node.call(shop.inspect_desk, "letters") == (0, shop.LETTERS, [])
+
+    assert await read_book(node, "slips", until=shop.SLIPS[-1], handler=shop.filed) == shop.SLIPS
+    assert await node.call(shop.inspect_desk, "slips") == (0, [], [])
+
+    assert await node.call(shop.inspect_desk, "away") == (1, ["paused"], [])
+    await node.call(shop.resume, "away")
+    assert await read_book(node, "away", until="paused", handler=shop.filed) == ["paused"]
+
+
+async def check_overflow(node):
+    for receiver in "dock", "closed dock":
+        assert await read_book(node, receiver, until=shop.CRATES[-1]) == shop.CRATES
+
+
+async def check_retention(storage):
+    """A lowered ``keep`` counts from the stored times, and not from this start."""
+    for keep, texts in (shop.CENTURY, ["before keep", "under keep"]), (60, []):
+        diary, _, read = shop.make_diary(keep=keep)
+        async with open_node(diary, storage=str(storage), **SETTINGS) as node:
+            assert await node.call(read, "ada") == texts
+
+
 async def check_all(node, minor, *, has_saved_answers=True):
     await check_values(node, minor)
     await check_keys(node, minor)
@@ -209,6 +242,11 @@ async def check_all(node, minor, *, has_saved_answers=True):
         await check_reserve(node)
         await check_repeated_call(node)
         assert [await shop.post_entry(node, item) for item in (5, 6)] == [1, 400]
+    if minor >= 18:
+        await check_backlogs(node)
+        await check_overflow(node)
+        with pytest.raises(InvalidRequest, match="other arguments"):
+            await node.repeated_as("top-up").call(shop.enter, "receipts", 11)
 
 
 @pytest.mark.quick
@@ -248,6 +286,18 @@ async def check_numbers_in_layouts(storage):
     await start_and_stop(shop.make_parcels()[0], storage=storage)
 
 
+async def check_consumers_and_dicts_in_layouts(storage):
+    with pytest.raises(ConfigError, match="removes the consumer of the records letters"):
+        await start_and_stop(shop.make_desk()[0], storage=storage)
+    with pytest.raises(ConfigError, match="changes batch= of the consumer of the records slips"):
+        await start_and_stop(shop.make_desk_without_batches(), storage=storage)
+    with pytest.raises(ConfigError, match="becomes Theme"):
+        await start_and_stop(shop.make_themes(in_a_dict=False)[0], storage=storage)
+    with pytest.raises(ConfigError, match="gains the hidden or masked field token"):
+        await start_and_stop(shop.make_themes(token=(str, pydantic.Field("", exclude=True)))[0], storage=storage)
+    await start_and_stop(shop.make_themes()[0], storage=storage)
+
+
 async def check_idempotency_key(node):
     """An export lacks this answer, since its key has no receipts."""
     async with shop.news.subscribe(node, "order/7/#") as messages:
@@ -257,16 +307,20 @@ async def check_idempotency_key(node):
 
 
 async def check_database(storage, minor):
+    if minor >= 18:
+        await check_consumers_and_dicts_in_layouts(storage)
     if minor >= 17:
         await check_numbers_in_layouts(storage)
     if minor >= 16:
         await check_starts(storage)
         async with open_shop(storage, paused=True) as node:
-            await check_waiting_messages(node)
+            await check_waiting_messages(node, minor)
     async with open_shop(storage) as node:
         await check_all(node, minor)
         if minor >= 16:
             await check_idempotency_key(node)
+    if minor >= 18:
+        await check_retention(storage)
     if minor >= 15:  # the session has expired by a lowered lifetime, so a raised one must not bring it back
         app, touch = shop.make_sessions(shop.CENTURY)
         async with open_node(app, storage=str(storage), **SETTINGS) as node:
@@ -334,9 +388,11 @@ async def test_an_export_is_imported_whole(sample, minor):
     async with open_shop(sample / "imported.sqlite", paused=True) as node:
         await run_command(node, "import", str(sample / "export.jsonl"))
         if minor >= 16:
-            await check_waiting_messages(node)
+            await check_waiting_messages(node, minor)
     async with open_shop(sample / "imported.sqlite") as node:
         await check_all(node, minor, has_saved_answers=minor >= 5)  # earlier exports lack them
+    if minor >= 18:
+        await check_retention(sample / "imported.sqlite")
 
 
 @each_release(since=1)

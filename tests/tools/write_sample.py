@@ -1,4 +1,4 @@
-"""Let a release write its sample of stored data: ``python -m tests.tools.write_sample 0.17 COMMIT``.
+"""Let a release write its sample of stored data: ``python -m tests.tools.write_sample 0.18 COMMIT``.
 
 It needs PostgreSQL and MongoDB on the PATH. tests/compatibility/samples/README.md describes the files. This file also
 runs with the package of that release, so the functions import what only one side has.
@@ -113,6 +113,11 @@ async def write_layouts(storage):
         app, pay = shop.make_parcels()
         async with open_node(app, storage=storage, **SETTINGS) as node:
             await node.call(pay, "first")
+    if shop.RELEASE >= 18:
+        (themes, paint), (diary, write, _) = shop.make_themes(), shop.make_diary()
+        async with open_node(themes, diary, storage=storage, **SETTINGS) as node:
+            await node.call(paint, "ada")
+            await node.call(write, "ada", "before keep")
 
 
 async def run_in_a_blog(storage):
@@ -178,6 +183,28 @@ async def repeat_a_failed_call(node):
     await shop.orders.retry(node, "repeated")
 
 
+async def wait_item(node, handler, key, item):
+    async with node.open(handler, key) as lists:
+        while item not in await anext(lists):
+            pass
+
+
+async def leave_backlogs(node):
+    from swimring.service.keys import retention
+    from tests.support.releases import stored_shop as shop
+
+    retention.STAYS_FOR = 1  # so the rows of the first slips are removed
+    await node.call(shop.write_diary, "ada", "under keep")
+    await node.call(shop.hand_in, "letters", shop.LETTERS)
+    await node.call(shop.hand_in, "away", ["paused"])
+    await node.call(shop.hand_in, "slips", shop.SLIPS[: shop.FIRST_SLIPS])
+    await wait_item(node, shop.filed, "slips", shop.FIRST_SLIPS - 1)
+    await node.call(shop.hand_in, "slips", shop.SLIPS[shop.FIRST_SLIPS :])
+    await node.call(shop.ship, "ship to dock", "dock")
+    await wait_item(node, shop.book, "dock", shop.UNLOADED - 1)
+    await node.call(shop.ship, "ship to closed dock", "closed dock")
+
+
 async def write_the_rest(storage):
     from swimring import open_node
     from tests.support.releases import stored_shop as shop
@@ -213,6 +240,8 @@ async def write_the_rest(storage):
             await shop.order.result(node, "done")
         if shop.RELEASE >= 15:
             await shop.speech.start(node, "failing")
+        if shop.RELEASE >= 18:
+            await leave_backlogs(node)
         if shop.RELEASE >= 17:
             await repeat_a_failed_call(node)
             await node.call(shop.order_mails, "office")
@@ -241,6 +270,10 @@ async def export(services, address):
 def write_with_release(storage, target_of_copy):
     """Run each life of the node in a process of its own, since most of them end in a crash."""
     release, lives = int(os.environ["WRITING_RELEASE"]), [(write_state_folder,)]
+    if release >= 18:
+        from swimring.ownership.durable import storage_client
+
+        storage_client.RESULT_WITHIN = 20.0  # on a busy machine, MongoDB takes long for the large commits
     if release >= 15:
         lives += [(keep_a_session, storage, EARLIER_LIFETIME), (keep_a_session, storage, 1)]
         lives += [(fail_to_copy, storage, target_of_copy)]

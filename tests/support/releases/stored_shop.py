@@ -79,6 +79,15 @@ class Team(pydantic.BaseModel):
     people: list[User | Admin]
 
 
+class Quote(pydantic.BaseModel):
+    item: str
+    _cost: Decimal = Decimal(0)
+
+    def at_cost(self, cost):
+        self._cost = cost
+        return self
+
+
 def to_cents(fields):
     return {"cents": 100 * fields["euros"]}
 
@@ -107,6 +116,7 @@ VALUES = {
     "large_set": (12, set[int], set(range(5_000))),
     "tuple_keys": (12, Counter[tuple[int, str]], Counter({(1, "a"): 2})),
     "team": (16, Team, Team(people=[Admin(name="ada", level=2), User(name="bob")])),  # class NAME
+    "quote": (18, Quote, Quote(item="tea").at_cost(Decimal("1.10"))),  # a private attribute, by its type
 }
 """For each field of `Values`: the first release that has stored it, its type and its value."""
 
@@ -348,6 +358,42 @@ def make_parcels(statuses=("OPEN", "PAID"), sides=("width", "height")):
     return app, pay
 
 
+def make_themes(*, in_a_dict=True, **fields):
+    """Return a service whose state has a model that allows extra fields, and its handler that stores one."""
+    theme = pydantic.create_model("Theme", __config__={"extra": "allow"}, colour=(str, ""), **fields)
+    app = Service("themes")
+    themes = app.own_keys(dict[str, theme] if in_a_dict else theme, durable=True)
+
+    @app.on("paint", once=True)
+    async def paint(request: Request) -> None:
+        themes.of(request).state["night"] = theme(colour="blue")
+
+    return app, paint
+
+
+def make_diary(**options):
+    """Return a service with records, its handler that appends one, and that which reads them."""
+    app = Service("diary")
+    entries = app.own_keys(int, durable=True).records("entries", str, **options)
+
+    @app.on("write", once=True)
+    async def write(request: Request, text: str) -> None:
+        entries.of(request).append(text)
+
+    @app.on("read", idempotent=True)
+    async def read(request: Request) -> list[str]:
+        return [record.value for record in await entries.of(request).page()]
+
+    return app, write, read
+
+
+def make_desk():
+    """Return a service, its keys, and two kinds of records that have no consumer yet."""
+    app = Service("desk")
+    keys = app.own_keys(list[int | str], durable=True)
+    return app, keys, keys.records("letters", str, keep=CENTURY), keys.records("slips", int, keep=0)
+
+
 async def send_news(node, topic):
     """Publish as a page does, with the same idempotency key each time."""
     await node.request({"ns": "news", "cmd": "send", "topic": topic, "payload": "paid", "idempotency_key": "1"})
@@ -529,3 +575,80 @@ if RELEASE >= 17:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://shop") as client:
             answer = await client.post("/till/enter?key=web", json={"item": item}, headers={"Idempotency-Key": "1"})
         return answer.json() if answer.is_success else answer.status_code
+
+
+if RELEASE >= 18:
+    LETTERS, SLIPS, CRATES = ["done", "failing", "waiting"], list(range(255)), list(range(90))
+    FIRST_SLIPS = 5
+    """They are consumed and removed before the others, which fill more than two batches."""
+    LARGE_CRATES, UNLOADED = 12, 10
+    """A row has room for eight large calls. So the receiver "dock" begins to fail in the middle of the overflow."""
+    desk, clerks, letters, slips = make_desk()
+    diary, write_diary, read_diary = make_diary(keep=CENTURY)
+    freight = Service("freight")
+    ships = freight.own_keys(int, durable=True, sends=True)
+    services += [desk, diary, freight]
+
+    @desk.on("hand_in", once=True)
+    async def hand_in(request: Request, items: list[int | str]) -> None:
+        for item in items:
+            (letters if isinstance(item, str) else slips).of(request).append(item)
+
+    @letters.consume(retry=[1])
+    async def file_letter(request: Request, record: swimring.DueRecord[str]) -> None:
+        if IS_WRITING and record.value == "paused":
+            raise swimring.Later(after=CENTURY)
+        await request.node.call(enter, f"ids of {request.key_text}", record.call_id)
+        if IS_WRITING and record.value == "failing":
+            raise ConnectionError("the desk is closed")
+        async with record.finish():
+            clerks.of(request).state.append(record.value)
+
+    @slips.consume(retry=[1], batch=True)
+    async def file_slips(request: Request, batch: swimring.DueBatch[int]) -> None:
+        if IS_WRITING and batch[0].value >= FIRST_SLIPS:
+            raise ConnectionError
+        async with batch.finish():
+            clerks.of(request).state += [record.value for record in batch]
+
+    def make_desk_without_batches():
+        app, _, same_letters, same_slips = make_desk()
+
+        @same_letters.consume()
+        async def skip_letter(request: Request, record: swimring.DueRecord[str]) -> None:
+            pass
+
+        @same_slips.consume()
+        async def skip_slip(request: Request, record: swimring.DueRecord[int]) -> None:
+            pass
+
+        return app
+
+    @desk.on("resume", once=True)
+    async def resume(request: Request) -> None:
+        await clerks.of(request).remind("letters", after=0)
+
+    @desk.on("inspect", idempotent=True)
+    async def inspect_desk(request: Request) -> tuple[int, list[str], list[int]]:
+        """Return the number of waiting letters, and the letters and slips that are kept."""
+        kept = [[record.value for record in await kind.of(request).page()] for kind in (letters, slips)]
+        return letters.of(request).waiting, *kept
+
+    @desk.on("filed", idempotent=True)
+    async def filed(request: Request) -> AsyncIterator[list[int | str]]:
+        async for items in clerks.of(request).changes():
+            yield items or []
+
+    def crate(number):
+        return bytes([number]) * (60_000 if number < LARGE_CRATES else 1)
+
+    @till.on("unload", once=True)
+    async def unload(request: Request, number: int, load: bytes) -> None:
+        if IS_WRITING and (request.key != "dock" or number >= UNLOADED):
+            raise ConnectionError
+        books.of(request).state.append(number if load == crate(number) else "damaged")
+
+    @freight.on("ship", once=True)
+    async def ship(request: Request, to: str) -> None:
+        for number in CRATES:
+            await ships.of(request).send(unload, to, number, crate(number))
