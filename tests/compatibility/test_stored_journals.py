@@ -62,7 +62,7 @@ def test_runs_of_0_8_end_without_a_retry_and_repeat_no_step():
     assert continue_runs("0.8") == set()
 
 
-@pytest.mark.parametrize("release", ["0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16", "0.17"])
+@pytest.mark.parametrize("release", ["0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16", "0.17", "0.18"])
 def test_runs_of_later_releases_fit_the_first_order(monkeypatch, release):
     try_only_the_first_order(monkeypatch)
     assert continue_runs(release) == set()

@@ -272,7 +272,9 @@ def write_with_release(storage, target_of_copy):
     release, lives = int(os.environ["WRITING_RELEASE"]), [(write_state_folder,)]
     if release >= 18:
         from swimring.ownership.durable import storage_client
+        from swimring.state import reminders
 
+        reminders.FIRST_PARKING = 3_600.0  # or the parked reminder could come back, and end the last life too early
         storage_client.RESULT_WITHIN = 20.0  # on a busy machine, MongoDB takes long for the large commits
     if release >= 15:
         lives += [(keep_a_session, storage, EARLIER_LIFETIME), (keep_a_session, storage, 1)]
