@@ -284,7 +284,11 @@ async def test_a_node_without_file_descriptors_is_named(doctor, monkeypatch):
         )
         await next_step()
         assert (await doctor(node))["files"]["subject"] == "leaky"
-        assert (await Port(SimpleNamespace(node=node), routes).findings())["files"] == ["bad", "leaky"]
+        port = Port(SimpleNamespace(node=node), routes)
+        with trio.fail_after(HANGS):  # a report lacks a node that answers late, or is not yet connected again
+            while "files" not in (findings := await port.findings()):  # noqa: ASYNC110 - as the page does
+                await trio.sleep(1)
+        assert findings["files"] == ["bad", "leaky"]
         await leaky.stdin.aclose()
         await leaky.stdout.aclose()
         nursery.cancel_scope.cancel()
