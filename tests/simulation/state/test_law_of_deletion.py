@@ -92,7 +92,7 @@ class Model:
                     since_deletion = set()
             if "forget_reminder" in since_deletion and since_deletion & {"change", "assign", "append"}:
                 self.is_stored = True
-        return not self.is_stored and "assign" in since_deletion
+        return not self.is_stored and bool(since_deletion & {"assign", "append"})
 
 
 class Bank:
