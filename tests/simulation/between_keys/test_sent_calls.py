@@ -16,6 +16,7 @@ from swimring.recipes import KeyValue
 from swimring.service import builtin_api
 from tests.support.state.between_keys import logged, start
 from tests.support.state.sent_transfers import check_law
+from tests.support.suite.tiers import all_but_first
 
 PLACES = pytest.mark.parametrize("place", [{"durable": True}, {"replicas": 1}], ids=["durable", "memory"])
 RECEIVERS = pytest.mark.parametrize("promise", [{"once": True}, {"idempotent": True}], ids=["once", "idempotent"])
@@ -173,7 +174,7 @@ async def test_calls_outlast_a_deletion_unless_it_drops_them(cluster, place, kin
 
 @pytest.mark.slow
 @PLACES
-@pytest.mark.parametrize("trouble", ["failing", "hanging", "recovering"])
+@pytest.mark.parametrize("trouble", all_but_first(pytest.mark.release, ["failing", "hanging", "recovering"]))
 async def test_waiting_calls_neither_delay_nor_hasten_an_expiry(cluster, place, trouble):
     post = await Post(**place, forget_after=1600, idle=20).begin(cluster, 2)
     (post.hanging if trouble == "hanging" else post.failing).add("bob")
