@@ -26,6 +26,7 @@ VALUES_BACK = {
 REFUSED = {
     "ModelResponseRejectedEvent": "look alike",
     "CapabilityEvent": "is a base class",
+    "CapabilityPart": "is a base class",
     "CustomEvent": "is a base class",
     "FilePart": "a subclass",  # alone, the compiler reads it; a history with it comes back
     "AssistantMessageParam": "to_dict()",
