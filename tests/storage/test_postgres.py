@@ -17,6 +17,7 @@ from swimring.storage.postgres.storage import SCHEMA
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD
 from tests.support.databases.schema_samples import SAMPLES, check_version_1
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.slow
 
@@ -145,23 +146,23 @@ async def test_a_deadline_holds_while_the_server_hangs(postgres, database):
 
 async def test_statements_that_were_given_up_do_not_pile_up_behind_a_lock(postgres, database, monkeypatch):
     monkeypatch.setattr(postgres_primary, "SILENT_AFTER", 0)
+    monkeypatch.setattr(postgres_primary, "LOCK_WAIT", 0)  # no limit, so only a cancellation ends a statement
 
-    def wait_for_a_new_waiter(known):
-        query = "SELECT pid FROM pg_locks WHERE NOT granted"
-        while not (found := set(postgres.execute(query))) - known:
-            pass
-        return found
+    def find_waiters():
+        return set(postgres.execute("SELECT pid FROM pg_locks WHERE NOT granted"))
 
     async with open_storage(postgres.url(database), cluster="c") as storage:
-        with psycopg.connect(postgres.url(database)) as administrator:
+        with psycopg.connect(postgres.url(database)) as administrator, trio.fail_after(HANGS):
             administrator.execute("LOCK swimring_states")
-            waiting = set()
-            for _ in range(3):
+            seen = set()
+            for count in (1, 2, 3):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(storage.save, [SAVE])
-                    waiting = await trio.to_thread.run_sync(wait_for_a_new_waiter, waiting)
+                    while len(seen) < count:
+                        seen |= await trio.to_thread.run_sync(find_waiters)
                     nursery.cancel_scope.cancel()
-            assert len(waiting) < 3
+            while len(await trio.to_thread.run_sync(find_waiters)) > 1:
+                pass
         assert await storage.save([SAVE]) == [True]
 
 
