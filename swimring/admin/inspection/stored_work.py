@@ -114,7 +114,7 @@ class StoredWork:
                 yield writer.about_key("reminders", WARN, row, found)
             elif not row.queue.has_consumer:
                 yield writer.about_key("unconsumed", WARN, row, found)
-            elif row.failures or not self._is_paused:
+            elif row.failures or row.error or not self._is_paused:
                 yield writer.about_key("queues", WARN, row, found)
 
     def _of_lines(self, writer: _Writer) -> Iterator[Finding]:
@@ -184,6 +184,8 @@ class _Writer:
             found += "; its consumer is parked"
         if queue.running_for >= LONG_WAIT:
             found += f"; its handler has run for {queue.running_for:,.0f} s with {tried}"
+        if row.error and not row.failures:
+            return f"{found}; reading its records has failed with {self._error(row)}"
         return f"{found}; {tried} {self._failures(row)}" if row.failures else found
 
     def describe_line(self, line: LineRow) -> str:

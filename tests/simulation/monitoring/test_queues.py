@@ -3,8 +3,9 @@
 import pytest
 import trio
 
-from swimring import DueBatch, DueRecord, InvalidRequest, Later, Request, Service
+from swimring import DueBatch, DueRecord, InvalidRequest, Later, OwnershipLost, Request, Service
 from swimring.ownership.activation import idle_keys, open_memory
+from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.reminders import due_keys
 from swimring.service import builtin_api
 from tests.support.monitoring.admin_ports import start_ports
@@ -81,6 +82,22 @@ async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_s
     await trio.sleep(2)
     assert mail.sent == [1, "bad", 3]
     assert (measured(port), await port.findings(), (await due(port)).consumers) == ((0, 0), {}, ())
+
+
+async def test_a_consumer_that_cannot_read_its_records_shows_the_error(cluster, monkeypatch):
+    async def fail_to_read(*arguments):
+        raise OwnershipLost("the statement has timed out")
+
+    mail = Mail()
+    (port,) = await start_ports(cluster, 1, mail.app)
+    with monkeypatch.context() as patch:
+        patch.setattr(OpenRecords, "read", fail_to_read)
+        await port.node.call(mail.write, "ada", [1])
+        await trio.sleep(12)
+        (words,) = await found(port)
+    assert words.endswith("reading its records has failed with OwnershipLost")
+    await trio.sleep(10)
+    assert (mail.sent, await found(port)) == ([1], [])
 
 
 @pytest.mark.parametrize("batch", [False, True])
