@@ -165,8 +165,12 @@ def test_a_cancellation_of_all_tasks_during_an_attempt_leaves_a_usable_client(la
             await asyncio.wait([first])
             assert not other_tasks()
 
-    run_asyncio(main())
-    gc.collect()
+    gc.disable()  # Python fails to issue that warning if it collects inside the constructor of a named tuple
+    try:
+        run_asyncio(main())
+    finally:
+        gc.collect()
+        gc.enable()
 
 
 async def start_worker(mesh):
