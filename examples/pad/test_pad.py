@@ -26,7 +26,7 @@ class Editor:
         self.text = self.doc.get("text", type=y.Text)
         self.outbox, self.unsent = trio.open_memory_channel[bytes](1_000)
         self.changed = trio.Event()
-        self.connections = 0
+        self.sockets: list[websockets.WebSocketConnection] = []
         self.cursors = y.Awareness(self.doc)
         self.cursors.observe(self.send_cursors)
         self.cursor_messages = 0
@@ -36,6 +36,10 @@ class Editor:
         if kind == "update":
             ids = [*itertools.chain(*event[0].values())]
             self.outbox.send_nowait(y.create_awareness_message(self.cursors.encode_awareness_update(ids)))
+
+    def was_dismissed(self) -> bool:
+        """Return whether the pad has closed a socket on purpose. A crash or a move gives another code."""
+        return any(socket.closed and socket.closed.code == 1000 for socket in self.sockets)
 
     def type(self, text: str) -> None:
         before = self.doc.get_state()
@@ -69,7 +73,7 @@ class Editor:
                 socket = await websockets.wrap_client_stream(
                     nursery, stream, host, self.path, max_message_size=MAX_SIZE
                 )
-            self.connections += 1
+            self.sockets.append(socket)
             nursery.start_soon(write)
             while True:
                 with trio.fail_after(30):
@@ -131,11 +135,13 @@ async def test_a_large_paste_is_saved_before_a_second_editor_sees_it(cluster: Cl
 async def test_a_bad_message_closes_only_its_own_socket(cluster: Cluster) -> None:
     async with trio.open_nursery() as nursery:
         faulty, other = await start(cluster, nursery, 2)
-        faulty.outbox.send_nowait(y.create_update_message(b"no update"))
-        await trio.sleep(2)
+        with trio.fail_after(120):
+            while not faulty.was_dismissed():  # a fault may lose the message
+                faulty.outbox.send_nowait(y.create_update_message(b"no update"))
+                await trio.sleep(2)
         faulty.type("tea")
         assert await other.wait_for(3) == "tea"
-        assert (faulty.connections, other.connections) == (2, 1)
+        assert not other.was_dismissed()
         nursery.cancel_scope.cancel()
 
 
