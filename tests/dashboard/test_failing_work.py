@@ -1,6 +1,7 @@
 """Stored work that fails stays on the page, in a real Chromium: on PostgreSQL, with an access file, behind a proxy."""
 
 import getpass
+import json
 import secrets
 import shlex
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -8,18 +9,26 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import trio
 
 from swimring import issue_certificate
+from swimring.cli.cluster import doctor
 from swimring.client import connect
 from tests.support.databases.postgres_server import run_postgres
-from tests.support.monitoring import failing_post
 from tests.support.monitoring.dashboard_cluster import TOKEN
 from tests.support.monitoring.failing_post import post
 from tests.support.monitoring.on_call import OnCall
 from tests.support.suite.hanging import HANGS
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import started, swimring, swimring_json
 from tests.support.web.nginx import AROUND, NGINX
 from tests.support.web.webdriver import open_browser
 
+PATIENCE = HANGS / 10
+"""The dashboard and the doctor wait only seconds for a node, so a stall of the machine would drop their findings."""
+PROGRAM = f"""from swimring.admin.http import cluster_report
+from tests.support.monitoring.failing_post import app
+
+cluster_report.PATIENCE = {PATIENCE}
+"""
 ACCESS = """operators = ["admin"]
 [identities]
 admin = "spiffe://post.example/admin"
@@ -58,6 +67,7 @@ class Office:
 
     async def open(self, folder, storage, stack):
         (folder / "access.toml").write_text(ACCESS)
+        (folder / "patient_post.py").write_text(PROGRAM)
         for name, text in ("token", TOKEN), ("secret", secrets.token_hex(32)):
             (folder / name).touch(mode=0o600)
             (folder / name).write_text(text)
@@ -65,7 +75,7 @@ class Office:
             issue_certificate(name, access=folder / "access.toml", folder=folder / "tls") for name in ("post", "admin")
         )
         port = free_port()
-        command = ["run", f"{failing_post.__file__}:app", "--cluster", "post", "--storage", storage]
+        command = ["run", "patient_post.py:app", "--cluster", "post", "--storage", storage]
         command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *tls_options(of_nodes)]
         command += ["--secret-file", "secret"]
         options = ["--name", "amber", "--join", "127.0.0.1:1", "--admin-host", f"127.0.0.1:{port}"]
@@ -109,7 +119,12 @@ async def open_office(folder):
             yield office, office.engineer
 
 
-async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_leads_to_its_remedy(tmp_path):
+async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_leads_to_its_remedy(
+    tmp_path,
+    monkeypatch,
+    run,  # noqa: F811 - the fixture
+):
+    monkeypatch.setattr(doctor, "_PATIENCE", PATIENCE)
     async with open_office(tmp_path) as (office, engineer):
         browser = office.browser
         reminded, sender, queue, *_ = office.keys_of_birch()
@@ -131,7 +146,9 @@ async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_l
         expected.add(f"queues key {queue} of post")
         for report in await browser.run("return reports"):
             assert expected <= set(report["named"])
-        findings = {found["check"]: found for found in await swimring_json("doctor", *office.where)}
+        status, said, complaint = await trio.to_thread.run_sync(run, "doctor", "--json", *office.where)
+        assert status == 0, (said, complaint)
+        findings = {found["check"]: found for found in json.loads(said)}
         assert findings["reminders"]["found"].endswith("last with ConnectionError: MARK server")
         assert "swimring state restart post eve --parked" in findings["parked"]["do"]
         assert "record 1 has failed" in findings["queues"]["found"]

@@ -68,6 +68,14 @@ class Site:
         await self.browser.show(width=1440)
         await self.browser.go((await amber.wait_said("can be watched at")).split()[-1])
 
+    async def list_running_calls(self):
+        """Ask again while the node answers too late, as on a busy machine. The list does not update."""
+        while True:
+            await self.browser.run("document.getElementById('running').replaceChildren()")
+            await self.browser.run(CLICK, "#run button")
+            if "no answer within" not in await self.engineer.sees("#running", "read at"):
+                return
+
     async def run_offered(self, words):
         """Type the command that the view offers with these words."""
         _, *arguments = shlex.split(await self.engineer.sees("#commands code", words))
@@ -125,7 +133,7 @@ async def test_the_tasks_of_a_call_the_time_line_and_its_export_say_what_they_la
     async with open_site(tmp_path, BANK) as (site, engineer), trio.open_nursery() as nursery:
         nursery.start_soon(site.mesh.call, bank.audit, "ada", 80)
         await site.mesh.call(bank.wait_queued, "clerk", 1)
-        await site.browser.run(CLICK, "#run button")
+        await site.list_running_calls()
         await engineer.sees("#running .call .gap", "30 more tasks")
         for events, shown, extent in (
             (229, 229, "all events"),
@@ -179,7 +187,7 @@ async def test_a_handler_that_has_outlasted_its_caller_is_marked(tmp_path):
             await site.mesh.call(charging_shop.wait_hanging, "ada")
             nursery.cancel_scope.cancel()
         await engineer.sees("#tile-rate-more", "1 in flight")
-        await site.browser.run(CLICK, "#run button")
+        await site.list_running_calls()
         await engineer.sees("#running .call .warn", "has no caller")
 
 
