@@ -10,6 +10,8 @@ import trio
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.suite.hanging import HANGS
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
+from tests.support.system.patient_doctor import patient_doctor  # noqa: F401 - a fixture
 from tests.support.system.processes import environment
 
 PROGRAM = """
@@ -39,7 +41,7 @@ def subjects_of(report):
     return {subject["name"] for case in cases for subject in case["subjects"]}
 
 
-async def test_each_release_reads_the_reports_of_the_other_and_todays_says_what_it_lacks(previous, tmp_path):
+async def test_each_release_reads_the_reports_of_the_other_and_todays_says_what_it_lacks(previous, tmp_path, run):  # noqa: F811
     (program := tmp_path / "boxes_app.py").write_text(PROGRAM)
     settings = {"program": program, "storage": tmp_path / "boxes.db", "options": ("--admin", "127.0.0.1:0")}
     with trio.fail_after(3 * HANGS):
@@ -56,9 +58,11 @@ async def test_each_release_reads_the_reports_of_the_other_and_todays_says_what_
 
             async def wait_named(node, subjects):
                 url = (await node.wait_said("can be watched at")).split()[-1] + "api/cluster"
-                while not subjects <= subjects_of(report := (await web.get(url)).json()):  # noqa: ASYNC110 - as a page
+                while True:  # as a page. A report lacks a node that answers late, but has the rows of its keys
+                    report = (await web.get(url)).json()
+                    if subjects <= subjects_of(report) and sum("ownership" in one for one in report["nodes"]) == 2:
+                        return report
                     await trio.sleep(0.5)
-                return report
 
             report = await wait_named(new, {f"key {key} of app" for key in keys.values()})
             assert report["without_failing_work"] == 1
@@ -66,6 +70,10 @@ async def test_each_release_reads_the_reports_of_the_other_and_todays_says_what_
             for version in previous, ROOT:
                 due = await read_command(version, "state", "due", "--join", address)
                 assert sum(row["due"] for row in [*due["due"], *due.get("retries", ())]) == 2
-            findings = await read_command(ROOT, "doctor", "--join", address)
+            findings = None
+            while findings is None or any(found["check"] == "unchecked" for found in findings):  # rows get one second
+                status, out, _ = await trio.to_thread.run_sync(run, "doctor", "--json", "--join", address)
+                assert status == 0, out
+                findings = json.loads(out)
             errors = {found["subject"]: found["found"] for found in findings if found["check"] == "reminders"}
             assert errors[f"key {keys['new']} of app"].endswith("last with ConnectionError: down")
