@@ -134,7 +134,7 @@ async def test_an_answer_goes_on_while_its_drafts_are_too_slow(cluster: SimClust
     await node.call(answers.ask, CHAT, "A long story, please")
     with trio.fail_after(60):
         assert (await read_until(node, "end"))[-1] == DONE
-    assert len(outside.attempts) == 1
+    assert len(outside.attempts) == 1 or cluster.history.faults  # in an exploration, a crash may repeat the attempt
 
 
 @pytest.mark.parametrize("crashes", [False, True])
