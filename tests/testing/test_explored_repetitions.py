@@ -7,7 +7,7 @@ import trio
 
 from swimring import DueRecord, Reminder, Request, Service, open_node
 from swimring.testing.exploration.search.faults import PointFault
-from tests.support.suite.explorations import script_of, start, summary_of
+from tests.support.suite.explorations import script_of, start, summary_of, verdict_of
 
 pytestmark = pytest.mark.slow
 
@@ -318,3 +318,28 @@ def test_a_node_that_the_test_opens_itself_has_points_at_its_turns():
         await (await cluster.run("desk", program)).wait()
 
     assert any(point.startswith("at the turn of") and "add+" in point for point in script_of(test).passed)
+
+
+def test_times_that_were_stored_before_an_overlap_may_differ_slightly_between_runs():
+    app = Service("log")
+    lines = app.own_keys(int, durable=True).records("lines", float, keep=60)
+
+    @app.on("write", once=True)
+    async def write(request: Request) -> None:
+        lines.of(request).append(trio.current_time())
+
+    @app.on("read", idempotent=True, shared=True)
+    async def read(request: Request) -> list[float]:
+        return [record.value for record in await lines.of(request).page()]
+
+    async def test(cluster):
+        node = (await cluster.start(3, app))[0].node
+        await cluster.settled()
+        await node.call(write, "k")
+        await trio.sleep(3600)  # the runs skip this time in different steps
+        await node.call(write, "k")
+        assert len(await node.call(read, "k")) == 1
+        await trio.sleep(100)
+        assert await node.call(read, "k") == []
+
+    assert verdict_of(test, "overlap at read+2 #1 with call 4") == "survived"
