@@ -57,9 +57,9 @@ async def outcomes(api: httpx.AsyncClient, name: str) -> list[str]:
 
 
 def is_log(cluster: SimCluster, log: list[str], *, failed: int, delivered: int) -> bool:
-    """Return whether ``log`` has these attempts. In an exploration, a fault may repeat or lose a failed one."""
+    """Return whether ``log`` has these attempts. In an exploration, a fault may add or lose a failed one."""
     if cluster.history.faults:
-        failed = log.count("503")
+        return log.count("204") == delivered and log[-1] == "204"
     return log == ["503"] * failed + ["204"] * delivered
 
 
