@@ -320,7 +320,7 @@ def test_a_node_that_the_test_opens_itself_has_points_at_its_turns():
     assert any(point.startswith("at the turn of") and "add+" in point for point in script_of(test).passed)
 
 
-def test_times_that_were_stored_before_an_overlap_may_differ_slightly_between_runs():
+def test_times_that_were_stored_before_an_overlap_are_the_same_in_the_serial_runs():
     app = Service("log")
     lines = app.own_keys(int, durable=True).records("lines", float, keep=60)
 
@@ -336,10 +336,45 @@ def test_times_that_were_stored_before_an_overlap_may_differ_slightly_between_ru
         node = (await cluster.start(3, app))[0].node
         await cluster.settled()
         await node.call(write, "k")
-        await trio.sleep(3600)  # the runs skip this time in different steps
+        await trio.sleep(3600)  # the clock skips this time
         await node.call(write, "k")
         assert len(await node.call(read, "k")) == 1
         await trio.sleep(100)
         assert await node.call(read, "k") == []
 
     assert verdict_of(test, "overlap at read+2 #1 with call 4") == "survived"
+
+
+def test_an_overlap_that_brings_an_old_time_back_fails():
+    app = Service("leases")
+    leases = app.own_keys(dict[str, float], durable=True)
+
+    @app.on("renew", once=True)
+    async def renew(request: Request) -> float:
+        leases.of(request).state["ends"] = trio.current_time() + 60
+        return leases.of(request).state["ends"]
+
+    @app.on("load", idempotent=True)
+    async def load(request: Request) -> dict[str, float]:
+        return leases.of(request).state
+
+    @app.on("store", once=True)
+    async def store(request: Request, lease: dict[str, float]) -> None:
+        leases.of(request).state = lease
+
+    @app.on("set_price")
+    async def set_price(request: Request, price: float) -> None:
+        lease = await request.node.call(load, "k")
+        await trio.sleep(0.01)
+        await request.node.call(store, "k", lease | {"price": price})  # this undoes a renewal
+
+    async def test(cluster):
+        node = (await cluster.start(2, app))[0].node
+        await cluster.settled()
+        first = await node.call(renew, "k")
+        await trio.sleep(10)
+        await node.call(set_price, price=5.0)
+        await node.call(renew, "k")
+        assert (await node.call(load, "k"))["ends"] > first + 5
+
+    assert verdict_of(test, "overlap at set_price+3 #1 with call 3").startswith("fails")
