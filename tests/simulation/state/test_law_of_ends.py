@@ -55,7 +55,7 @@ def stored_by_law(cell, before):
         match effect:
             case "change" if not is_deleted:
                 working = replace(working, changes=working.changes + 1)
-            case "record" if not is_deleted:
+            case "record":
                 working = replace(working, records=working.records + 1)
             case "remind":
                 working = replace(working, reminders=working.reminders | {"ring"})
@@ -199,9 +199,9 @@ class Program:
 def all_cells(rows, *, durable):
     def is_allowed(cell):
         after_deletion = itertools.dropwhile(lambda effect: effect != "delete", cell.effects)
-        restores_deleted_state = {"checkpoint", "remind"} & set(after_deletion)
+        writes_to_deleted_key = {"checkpoint", "remind", "record"} & set(after_deletion)  # see the law of deletion
         is_refused_send = cell.kind == "plain reminder" and "send" in cell.effects
-        return not restores_deleted_state and not is_refused_send and (durable or "record" not in cell.effects)
+        return not writes_to_deleted_key and not is_refused_send and (durable or "record" not in cell.effects)
 
     return list(filter(is_allowed, map(Cell._make, itertools.product(CALLS + REMINDERS, OUTCOMES, rows))))
 
