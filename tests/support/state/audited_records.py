@@ -144,8 +144,11 @@ class AuditedRecords:
                 self._notes[key].add(number)
             case "trouble":
                 handler = rng.choice([self.fail, self.outgrow, self.hang, *[self.delete] * 3 * (key not in LASTING)])
-                with suppress(Refused, HandlerFailed), trio.move_on_after(0.3):
-                    await node.call(handler, key, number)
+                try:
+                    with trio.move_on_after(0.3):
+                        await node.call(handler, key, number)
+                except (Refused, HandlerFailed) as error:
+                    self.expect(handler is not self.delete, f"the deletion of {key} has raised {error}")
 
     async def _burst(self, node, key, number, rng):
         async def one(number):
