@@ -13,6 +13,9 @@ import sys
 sys.path.insert(0, {str(ROOT)!r})
 from tests.support.suite.tiers import Tiers
 
+def pytest_addoption(parser):
+    parser.addoption("--first-cases", action="store_true")
+
 def pytest_configure(config):
     config.pluginmanager.register(Tiers())
 """
@@ -26,6 +29,13 @@ def test_quick(): assert False
 def test_slow(): assert False
 @pytest.mark.release
 def test_release(): assert False
+"""
+WITH_CASES = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [pytest.param(1, marks=pytest.mark.release), 2, 3, 4])
+def test_cases(number): assert False
 """
 LISTING = """
 import pytest
@@ -90,6 +100,16 @@ def test_a_failing_test_either_fails_the_run_or_is_counted_as_left_out(tmp_path,
     assert re.findall(r"(\d+ \w+) tests are left out", printed) == left_out
     assert ("1 further files" in printed) == ("not slow" in options)
     assert ("has been imported" in printed) == ("not slow" not in options)
+
+
+@pytest.mark.slow
+def test_the_first_case_is_the_first_that_the_marks_choose(tmp_path):
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_cases.py").write_text(WITH_CASES)
+    command = [sys.executable, "-m", "pytest", "-m", "slow and not release", "--first-cases"]
+    printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    assert re.findall(r"FAILED test_cases.py::(\S+)", printed) == ["test_cases[2]"]
+    assert re.findall(r"(\d+ \w+) tests are left out", printed) == ["2 slow", "1 release"]
 
 
 @pytest.fixture(scope="module")

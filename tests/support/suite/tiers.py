@@ -7,7 +7,8 @@
 
 Each run has the tiers above its own too. A test for the release check also counts as slow, so ``-m "not slow"`` chooses
 the quick tests. A run ends with the number of tests that it has left out. The quick run does not import a file whose
-text shows that it has no quick test, and counts such files.
+text shows that it has no quick test, and counts such files. To end within its time limit, CI runs the slow simulations
+with ``--first-cases``, which leaves out the further cases of each function.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 SLOW_FOLDERS = ("tests/compatibility/", "tests/dashboard/", "tests/integration/", "tests/simulation/")
-COMMANDS = {"slow": ".ci/run, or nox -s tests -- -m slow", "release": "nox -s release_check"}
+COMMANDS = {"slow": "nox -s tests -- -m slow", "release": "nox -s release_check"}
 _MARKS_ALL_SLOW = re.compile(r"(?m)^pytestmark = \[?pytest\.mark\.(slow|release)\b")
 
 
@@ -82,6 +83,14 @@ class Tiers:
     def pytest_itemcollected(self, item):
         if tier_of(item) != "quick":
             item.add_marker(pytest.mark.slow)
+
+    @pytest.hookimpl(trylast=True)  # after the choice by marks
+    def pytest_collection_modifyitems(self, config, items):
+        if config.getoption("first_cases", default=False):
+            first = {item.nodeid.partition("[")[0]: item for item in reversed(items)}
+            chosen = set(first.values())
+            config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+            items[:] = [item for item in items if item in chosen]
 
     def pytest_deselected(self, items):
         self._left_out.update(map(tier_of, items))
