@@ -14,7 +14,7 @@ sys.path.insert(0, {str(ROOT)!r})
 from tests.support.suite.tiers import Tiers
 
 def pytest_addoption(parser):
-    parser.addoption("--first-cases", action="store_true")
+    parser.addoption("--skip-after", type=int)
 
 def pytest_configure(config):
     config.pluginmanager.register(Tiers())
@@ -29,13 +29,6 @@ def test_quick(): assert False
 def test_slow(): assert False
 @pytest.mark.release
 def test_release(): assert False
-"""
-WITH_CASES = """
-import pytest
-
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [pytest.param(1, marks=pytest.mark.release), 2, 3, 4])
-def test_cases(number): assert False
 """
 LISTING = """
 import pytest
@@ -103,13 +96,12 @@ def test_a_failing_test_either_fails_the_run_or_is_counted_as_left_out(tmp_path,
 
 
 @pytest.mark.slow
-def test_the_first_case_is_the_first_that_the_marks_choose(tmp_path):
+@pytest.mark.parametrize(("end", "shown"), [(1, r"SKIPPED \[4\].*NOT RUN for lack of time"), (2**40, "4 failed")])
+def test_a_run_counts_the_tests_for_which_it_has_no_time(tmp_path, end, shown):
     (tmp_path / "conftest.py").write_text(CONFTEST)
-    (tmp_path / "test_cases.py").write_text(WITH_CASES)
-    command = [sys.executable, "-m", "pytest", "-m", "slow and not release", "--first-cases"]
-    printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
-    assert re.findall(r"FAILED test_cases.py::(\S+)", printed) == ["test_cases[2]"]
-    assert re.findall(r"(\d+ \w+) tests are left out", printed) == ["2 slow", "1 release"]
+    (tmp_path / "test_marks.py").write_text(OF_EACH_MARK)
+    command = [sys.executable, "-m", "pytest", "-ra", f"--skip-after={end}"]
+    assert re.search(shown, subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout)
 
 
 @pytest.fixture(scope="module")

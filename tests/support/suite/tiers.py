@@ -7,13 +7,14 @@
 
 Each run has the tiers above its own too. A test for the release check also counts as slow, so ``-m "not slow"`` chooses
 the quick tests. A run ends with the number of tests that it has left out. The quick run does not import a file whose
-text shows that it has no quick test, and counts such files. To end within its time limit, CI runs the slow simulations
-with ``--first-cases``, which leaves out the further cases of each function.
+text shows that it has no quick test, and counts such files. On a slow machine, CI cannot run all slow tests within its
+time limit. It then skips the last ones by ``--skip-after``, and its output says how many.
 """
 
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -21,7 +22,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 SLOW_FOLDERS = ("tests/compatibility/", "tests/dashboard/", "tests/integration/", "tests/simulation/")
-COMMANDS = {"slow": "nox -s tests -- -m slow", "release": "nox -s release_check"}
+COMMANDS = {"slow": ".ci/run, or nox -s tests -- -m slow", "release": "nox -s release_check"}
 _MARKS_ALL_SLOW = re.compile(r"(?m)^pytestmark = \[?pytest\.mark\.(slow|release)\b")
 
 
@@ -84,13 +85,11 @@ class Tiers:
         if tier_of(item) != "quick":
             item.add_marker(pytest.mark.slow)
 
-    @pytest.hookimpl(trylast=True)  # after the choice by marks
-    def pytest_collection_modifyitems(self, config, items):
-        if config.getoption("first_cases", default=False):
-            first = {item.nodeid.partition("[")[0]: item for item in reversed(items)}
-            chosen = set(first.values())
-            config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
-            items[:] = [item for item in items if item in chosen]
+    @pytest.hookimpl(tryfirst=True)  # before its fixtures
+    def pytest_runtest_setup(self, item):
+        end = item.config.getoption("skip_after", default=None)
+        if end is not None and time.time() > end:  # noqa: TID251 - the limit is one of real time
+            pytest.skip(f"NOT RUN for lack of time: {COMMANDS['slow']}")
 
     def pytest_deselected(self, items):
         self._left_out.update(map(tier_of, items))
