@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "eb075afd9"
-"""The commit of release 0.17."""
+LAST_RELEASE = "988f89d5c"
+"""The commit of release 0.18."""
 
 
 def default_folder() -> Path:

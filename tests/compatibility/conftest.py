@@ -10,7 +10,7 @@ import pytest
 from tests.support.system.fork_server import forking
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS, PREVIOUS_VERSION = "eb075afd9", "0.17.0"
+PREVIOUS, PREVIOUS_VERSION = "988f89d5c", "0.18.0"
 """The commit and the version of the previous release."""
 
 
