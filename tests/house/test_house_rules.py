@@ -46,7 +46,7 @@ def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
         and not isinstance(node.ops[0], (ast.Is, ast.IsNot))
         and not re.search(r"'|ssl\.", ast.unparse(node))  # the protocols of HTTP and TLS
     ]
-    allowed = re.compile(rf".*protocol (<|>=) ({PROTOCOL}|18|OLDEST_PROTOCOL)")
+    allowed = re.compile(rf".*protocol (<|>=) (PROTOCOL_{PROTOCOL}|19|18|OLDEST_PROTOCOL)")
     assert branches
     assert [branch for branch in branches if not allowed.fullmatch(branch[1])] == []
 
