@@ -88,7 +88,7 @@ class FailingWork:
             service, _ = state_key
             for progress in filter(None, map(progress_of, schedule.reminders_of(state_key))):
                 waiting[service] = waiting.get(service, 0) + progress.waiting
-                ages = oldest_paused if progress.is_paused else oldest
+                ages = oldest_paused if progress.is_deferred else oldest
                 ages[service] = max(ages.get(service, 0.0), progress.age(wall_ms))
         return waiting, oldest, oldest_paused
 
@@ -156,5 +156,5 @@ class FailingWork:
 
 
 def _needs_operator(queue: Queue) -> bool:
-    waits_long = queue.age >= LONG_WAIT and not queue.progress.is_paused
+    waits_long = queue.age >= LONG_WAIT and not queue.progress.is_deferred
     return waits_long or not queue.has_consumer
