@@ -95,7 +95,7 @@ def make_counter(*, durable: bool):
     async def read(request: Request) -> int:
         return counts.of(request).state
 
-    @counter.on("write")
+    @counter.on("write", once=False)
     async def write(request: Request) -> None:
         counts.of(request).state += 1
         await counts.of(request).checkpoint()

@@ -346,7 +346,7 @@ class Program:
             async for state in keys.of(request).changes():
                 yield state is None
 
-        self.write, self.once = self.app.on("write")(write), self.app.on("once", once=True)(write)
+        self.write, self.once = self.app.on("write", once=False)(write), self.app.on("once", once=True)(write)
         self.refuse, self.follow = refuse, follow
 
 

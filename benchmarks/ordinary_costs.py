@@ -128,7 +128,7 @@ class Shop:
     def _add_state(self, options: dict[str, Any]) -> None:
         carts = self.app.own_keys(Cart, **{"replicas": 0} | options)
 
-        @self.app.on("fill")
+        @self.app.on("fill", once=False)
         async def fill(request: Request, size: int) -> None:
             self._last_state = weakref.ref(carts.of(request).state)
             carts.of(request).state.lines = [Line("s", number) for number in range(size)]
@@ -147,7 +147,7 @@ class Shop:
         async def show(request: Request) -> Cart:
             return carts.of(request).state
 
-        @self.app.on("write")
+        @self.app.on("write", once=False)
         async def write(request: Request) -> None:
             carts.of(request).state.version += 1
             await carts.of(request).checkpoint()

@@ -37,8 +37,8 @@ async def with_yield() -> AsyncIterator[None]:
     yield
 
 
-SHOW, ADD = app.on("show", idempotent=True)(show), app.on("add")(add)
-OTHERS = {f"POST /tabs/{{key}}/other{number}": app.on(f"other{number}")(add) for number in range(9)}
+SHOW, ADD = app.on("show", idempotent=True)(show), app.on("add", once=False)(add)
+OTHERS = {f"POST /tabs/{{key}}/other{number}": app.on(f"other{number}", once=False)(add) for number in range(9)}
 SHOWING, ADDING = ("POST", "/tabs/show?key=k", b"{}"), ("POST", "/tabs/add?key=k", b'{"count":1}')
 CASES = {  # the routes, the generated request, and the chosen one
     "GET": ({"GET /tabs/{key}": SHOW}, SHOWING, ("GET", "/tabs/k", b"")),

@@ -80,7 +80,7 @@ async def converse(show, incoming, take):
         nursery.cancel_scope.cancel()
 
 
-@app.on("say")
+@app.on("say", once=False)
 async def say(request: Request, text: str) -> None:
     own = texts.of(request)
     async with own.turn():

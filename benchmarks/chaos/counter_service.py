@@ -20,7 +20,7 @@ REPLICAS = int(os.environ.get("CHAOS_REPLICAS", "2"))
 counters = app.own_keys(int, replicas=REPLICAS)
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request, by: int = 1) -> int:
     own = counters.of(request)
     own.state += by

@@ -33,7 +33,7 @@ def program(kind):
     app = Service("wallets")
     wallets = app.own_keys(Wallet, durable=True, find_by=["cents"] if kind == "with an index" else ())
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> None:
         own = wallets.of(request)
         own.state.cents += 1

@@ -334,7 +334,7 @@ async def test_unlimited_memory_is_valid_json_and_a_binary_key_can_be_looked_up_
     carts = shop.service.own_keys(list[str], memory=math.inf, replicas=0)
     key = b"\x9f\xf0"
 
-    @shop.service.on("add")
+    @shop.service.on("add", once=False)
     async def add(request: Request) -> None:
         carts.of(request).state.append("tea")
         await carts.of(request).checkpoint()

@@ -321,7 +321,7 @@ async def test_a_request_without_its_key_is_told_so_and_logs_no_failure(cluster,
     async def talk(channel: Channel[int, int]) -> None:
         await channel.send(drinks.of(channel.request).view)
 
-    @tabs.on("show")
+    @tabs.on("show", once=False)
     async def show(request: Request) -> int:
         return drinks.of(request).state
 
@@ -370,7 +370,7 @@ async def test_a_handler_that_leaves_out_a_key_is_logged_as_failed(cluster, capl
     tabs = Service("tabs")
     drinks = tabs.own_keys(int, replicas=0)
 
-    @tabs.on("show")
+    @tabs.on("show", once=False)
     async def show(request: Request) -> int:
         return drinks.of(request).state
 
@@ -389,7 +389,7 @@ async def test_a_reminder_that_leaves_out_a_key_is_logged_as_failed(cluster, cap
     tabs = Service("tabs")
     drinks = tabs.own_keys(int, replicas=0)
 
-    @tabs.on("show")
+    @tabs.on("show", once=False)
     async def show(request: Request) -> int:
         return drinks.of(request).state
 

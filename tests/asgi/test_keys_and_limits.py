@@ -33,7 +33,7 @@ async def add(request: Request, line: str) -> int:
     return len(pages.of(request).state)
 
 
-@notes.on("add_twice")
+@notes.on("add_twice", once=False)
 async def add_twice(request: Request, line: str) -> None:
     for _ in range(2):
         pages.of(request).state.append(line)

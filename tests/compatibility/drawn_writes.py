@@ -27,7 +27,7 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 CALLS = 24
 IDLE = 1
-KINDS = {"once": {"once": True}, "plain": {}, "idempotent": {"idempotent": True}}
+KINDS = {"once": {"once": True}, "plain": {"once": False}, "idempotent": {"idempotent": True}}
 
 
 class Drawn(NamedTuple):
@@ -203,7 +203,7 @@ class Series:
         steps = [self._draw_step() for _ in range(self._rng.choice([0, 1, 1, 1, 2, 3]))]
         handler = self._rng.choice(self._handlers)
         # Release 0.17 refuses a checkpoint after a deletion, and one that a transaction's error undoes.
-        is_transaction = "once" in list(KINDS.values())[self._handlers.index(handler)]
+        is_transaction = list(KINDS)[self._handlers.index(handler)] == "once"
         if any(step == "delete" or (step == "raise" and is_transaction) for step, _, _ in steps):
             steps = [step for step in steps if step[0] != "checkpoint"]
         return finds_key_closed, handler, steps

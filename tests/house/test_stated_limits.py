@@ -22,7 +22,7 @@ def counter(name):
     app = Service(name)
     counts = app.own_keys(int, durable=True)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, *, fails: bool = False, padding: bytes = b"") -> int:
         counts.of(request).state += 1
         if fails:

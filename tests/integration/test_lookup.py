@@ -19,7 +19,7 @@ in_memory = app.own_keys(int, keys=re.compile("^memory"), replicas=2)
 in_storage = app.own_keys(int, keys=re.compile("^durable"), durable=True)
 
 
-@app.on("set")
+@app.on("set", once=False)
 async def set_one(request: Request) -> None:
     in_memory.of(request).state = 1
     await in_memory.of(request).checkpoint()

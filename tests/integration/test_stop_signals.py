@@ -22,7 +22,7 @@ from swimring import Request, Service, open_node
 app = Service("kept")
 counts = app.own_keys(int, replicas=0)
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request) -> int:
     counts.of(request).state += 1
     return counts.of(request).state

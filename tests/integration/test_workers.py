@@ -88,7 +88,7 @@ async def database(node: NodeView):
     {opening}
     yield
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request) -> tuple[int, str]:
     own = counters.of(request)
     own.state += 1  # without a checkpoint: only a hand-off in good order keeps it

@@ -29,7 +29,7 @@ async def press():
     signal.raise_signal(signal.SIGINT)
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request) -> int:
     counts.of(request).state += 1
     return counts.of(request).state

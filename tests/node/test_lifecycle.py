@@ -401,7 +401,7 @@ async def test_a_cancelled_node_hands_its_keys_off_and_its_block_can_still_call(
     app = Service("app")
     counts = app.own_keys(int, replicas=0)  # without replicas, a state survives only by a hand-off
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> int:
         counts.of(request).state += 1
         return counts.of(request).state

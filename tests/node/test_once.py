@@ -58,7 +58,7 @@ class Bank:
                 raise ValueError("changed its mind")
             return "x" * money
 
-        @self.service.on("read")
+        @self.service.on("read", once=False)
         async def read(request: Request) -> tuple[int, int]:
             own = accounts.of(request)
             return own.state.money, len(own.state.log)
@@ -114,7 +114,7 @@ def test_an_answer_or_a_state_that_is_too_large_fails_the_call_and_changes_nothi
 def test_changes_that_a_plain_handler_has_not_committed_survive_an_error() -> None:
     bank = Bank()
 
-    @bank.service.on("note")
+    @bank.service.on("note", once=False)
     async def note(request: Request) -> None:
         bank.accounts.of(request).state.log.append("seen")
 

@@ -191,7 +191,7 @@ def test_a_key_lives_until_its_reminder_has_run(seed: int) -> None:
     links = app.own_keys(int, forget_after=60, replicas=0)
     states = []
 
-    @app.on("save")
+    @app.on("save", once=False)
     async def save(request: Request) -> None:
         links.of(request).state = 5
         await links.of(request).remind("renew", after=1000)

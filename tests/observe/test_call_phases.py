@@ -27,7 +27,7 @@ async def add(request: Request, seconds: float) -> None:
     carts.of(request).state += 1
 
 
-@app.on("save")
+@app.on("save", once=False)
 async def save(request: Request, seconds: float) -> None:
     carts.of(request).state += 1
     await carts.of(request).checkpoint()

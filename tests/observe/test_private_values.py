@@ -107,7 +107,7 @@ async def test_the_caller_gets_a_wrong_value_and_the_log_its_type(cluster, caplo
     async def result(request: Request, card: int = 0) -> int:
         return CARD
 
-    @app.on("state")
+    @app.on("state", once=False)
     async def state(request: Request) -> None:
         wallets.of(request).state.number = CARD
         await wallets.of(request).checkpoint()

@@ -189,7 +189,7 @@ async def test_the_state_that_a_durable_error_shows_survives_a_power_cut(cluster
     app = Service("counter")
     counts = app.own_keys(int, durable=True)
 
-    @app.on("refuse")
+    @app.on("refuse", once=False)
     async def refuse(request: Request) -> None:
         own = counts.of(request)
         own.state += 1

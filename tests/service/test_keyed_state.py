@@ -28,7 +28,7 @@ async def test_a_unit_test_calls_a_handler_with_a_state() -> None:
     app = Service("counter")
     counters = app.own_keys(Count, replicas=0)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, by: int) -> int:
         own = counters.of(request)
         own.state.value += by

@@ -20,7 +20,7 @@ async def test_the_state_of_another_service_is_reached_by_a_call(cluster, has_st
     if has_state:
         shop.own_keys(int, replicas=0)
 
-    @shop.on("peek")
+    @shop.on("peek", once=False)
     async def peek(request: Request) -> int:
         return counts.of(request).state
 

@@ -71,7 +71,7 @@ async def test_writes_wait_for_an_index_build(postgres, database, table, seconds
     fans = posts.records("fans", str)
     answers = []
 
-    @blog.on("like")
+    @blog.on("like", once=False)
     async def like(request: Request) -> int:
         posts.of(request).state.likes += 1
         fans.of(request).append("ada")
@@ -125,7 +125,7 @@ async def test_a_user_without_rights_gets_the_statements_to_run_and_needs_none_f
     plain = Service("plain")
     counts = plain.own_keys(int, durable=True)
 
-    @plain.on("count")
+    @plain.on("count", once=False)
     async def count(request: Request) -> int:
         counts.of(request).state += 1
         return counts.of(request).state
@@ -234,7 +234,7 @@ async def test_the_view_has_the_fields_of_the_current_states_as_json(kind, reque
     app = Service("orders")
     app.own_keys(Order, durable=True, find_by=[("customer", "placed"), ("is_paid", "total")])
 
-    @app.on("put")
+    @app.on("put", once=False)
     async def put(request: Request, order: Order | None) -> None:
         request.own.state = order or Order()
         await (request.own.checkpoint() if order else request.own.delete())

@@ -128,7 +128,7 @@ from swimring import Request, Service, open_node
 app = Service("links")
 links = app.own_keys(int, durable=True)
 
-@app.on("visit")
+@app.on("visit", once=False)
 async def visit(request: Request) -> None:
     links.of(request).state += 1
 

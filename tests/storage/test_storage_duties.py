@@ -17,7 +17,7 @@ app = Service("counters")
 app.own_keys(int, durable=True)
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request) -> None:
     request.own.state += 1
     await request.own.checkpoint()

@@ -562,7 +562,7 @@ def test_a_roll_shows_data_that_only_a_process_has():
     def visits(node):
         return nullcontext([])
 
-    @app.on("visit")
+    @app.on("visit", once=False)
     async def visit(request: Request) -> int:
         visits.of(request).append(1)
         return len(visits.of(request))

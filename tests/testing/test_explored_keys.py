@@ -122,7 +122,7 @@ def parking(*, looks_again, waits=True):
         async def free(request: Request, space: str) -> None:
             spaces.of(request).state.append(space)
 
-        @app.on("park")
+        @app.on("park", once=False)
         async def park(request: Request) -> str | None:
             own = spaces.of(request)
             async for seen in own.changes():

@@ -56,7 +56,7 @@ async def count(request: Request) -> int:
     return len(guests.of(request))
 
 
-@rooms.on("score")
+@rooms.on("score", once=False)
 async def score(request: Request) -> int:
     scores.of(request).state += 1
     return scores.of(request).state

@@ -62,7 +62,7 @@ async def save_with_an_older_class(storage):
     app = Service("values")
     older = app.own_keys(Values, durable=True)
 
-    @app.on("edit")
+    @app.on("edit", once=False)
     async def edit(request: Request) -> None:
         older.of(request).state.text = "edited"
 

@@ -136,7 +136,7 @@ counted = Service("counted")
 counts = counted.own_keys(State, replicas=2, idle=300)
 
 
-@counted.on("count")
+@counted.on("count", once=False)
 async def count(request: Request) -> int:
     own = counts.of(request)
     own.state.runs += 1

@@ -30,7 +30,7 @@ app = Service("counter")
 counters = app.own_keys(Count, replicas=2, initial=lambda: Count(1))
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request, by: int) -> int:
     own = counters.of(request)
     assert_type(own, KeyState[Count])
@@ -71,7 +71,7 @@ binary = app.own_keys(int, keys=lambda key: isinstance(key, bytes), replicas=0)
 app.own_keys(int, keys=0.5, replicas=0)  # type: ignore[arg-type]
 
 
-@app.on("rename")
+@app.on("rename", once=False)
 async def rename(request: Request, name: str) -> None:
     users.of(request).state = name
     totals.of(request).state = name  # type: ignore[assignment]

@@ -1,6 +1,6 @@
 """Recovery after a pause or a partition: a node finds out which of its open keys another node has opened meanwhile.
 
-    @app.on("deposit")
+    @app.on("deposit", once=False)
     async def deposit(request: Request, cents: int) -> int:
         own = accounts.of(request)
         own.state.cents += cents

@@ -24,7 +24,7 @@ def files(**options):
     app = Service("files")
     contents = app.own_keys(bytes, **{"replicas": 0} | options)
 
-    @app.on("write")
+    @app.on("write", once=False)
     async def write(request: Request, size: int | None, *, saves: bool = True) -> None:
         own = contents.of(request)
         if size is None:
@@ -110,7 +110,7 @@ async def test_a_state_that_cannot_be_encoded_counts_with_its_copy_and_stays_as_
     app, write = files(sync=False)
     [contents] = app.owned
 
-    @app.on("swap")
+    @app.on("swap", once=False)
     async def swap(request: Request, new: int | bytes) -> int | bytes:
         own = contents.of(request)
         old, own.state = own.state, new

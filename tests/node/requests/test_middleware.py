@@ -41,7 +41,7 @@ class Bank:
         self.accounts = accounts = service.own_keys(Account, replicas=0)
         self.runs = 0
 
-        @service.on("pay")
+        @service.on("pay", once=False)
         async def pay(request: Request, amount: int, *, user: str = "") -> str:
             own = accounts.of(request)
             own.state.money += amount

@@ -147,7 +147,7 @@ async def test_a_resource_that_crashes_ends_the_node_in_good_order(
 
     states = shop.service.own_keys(int, replicas=0)
 
-    @shop.service.on("add")
+    @shop.service.on("add", once=False)
     async def add(request: Request) -> int:
         states.of(request).state += 1
         return states.of(request).state

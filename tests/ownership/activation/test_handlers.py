@@ -28,7 +28,7 @@ async def test_a_call_fails_if_it_leaves_a_durable_state_that_cannot_be_stored(c
     app = Service("counters")
     app.own_keys(int, durable=True)
 
-    @app.on("set")
+    @app.on("set", once=False)
     async def set_to(request: Request, value: int | str) -> int:
         before = request.own.state
         request.own.state = value
@@ -60,7 +60,7 @@ async def test_a_record_that_is_added_after_the_deletion_by_another_call_is_refu
     app = Service("chat")
     posts = app.own_keys(int, durable=True, one_at_a_time=False).records("posts", str)
 
-    @app.on("say")
+    @app.on("say", once=False)
     async def say(request: Request, text: str, after: float = 0) -> None:
         records = posts.of(request)
         await trio.sleep(after)

@@ -130,7 +130,7 @@ async def test_casts_keep_their_order_behind_deletions(cluster, options, one_at_
     app.own_keys(int, one_at_a_time=one_at_a_time, **{"replicas": 0} | options)
     begun = []
 
-    @app.on("event")
+    @app.on("event", once=False)
     async def event(request: Request, number: int) -> None:
         begun.append(number)
         with suppress(OwnershipLost):  # without the turn, it may have begun before a deletion

@@ -28,7 +28,7 @@ from swimring.service import StateForm
 
 NotNegative = Annotated[int, Field(ge=0)]
 HIDDEN_BOUNDS = [TypeAliasType("Cents", NotNegative), NewType("Cents", NotNegative)]
-KINDS = {"once": {"once": True, "cancellable": True}, "plain": {}, "idempotent": {"idempotent": True}}
+KINDS = {"once": {"once": True, "cancellable": True}, "plain": {"once": False}, "idempotent": {"idempotent": True}}
 
 
 class Program:

@@ -331,7 +331,7 @@ async def test_a_pattern_does_not_match_the_default_of_an_omitted_field(cluster)
 async def test_a_cancelled_handler_without_once_keeps_its_change(cluster):
     poll = new_poll()
 
-    @poll.app.on("slow vote")
+    @poll.app.on("slow vote", once=False)
     async def slow_vote(request: Request) -> None:
         poll.polls.of(request).state["tea"] = 1
         await trio.sleep_forever()

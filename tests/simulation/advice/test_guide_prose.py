@@ -57,7 +57,7 @@ async def test_a_call_that_is_repeated_unless_it_may_have_run_mails_once_althoug
     async def check(request: Request) -> None:
         pass
 
-    @posts.app.on("mail", rate=Rate(3, burst=1))
+    @posts.app.on("mail", rate=Rate(3, burst=1), once=False)
     async def mail(request: Request, text: str) -> None:
         mails.append(text)
         await request.node.within(0.2).call(check, "rules")

@@ -87,7 +87,7 @@ def counters(name="counters", **options):
     app = Service(name)
     app.own_keys(int, **{"replicas": 0} | options)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, count: int) -> int:
         request.own.state += count
         if options.get("durable"):

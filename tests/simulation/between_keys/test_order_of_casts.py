@@ -25,12 +25,12 @@ async def test_a_sender_finds_its_casts_in_their_order(cluster, seed, kind):
     app = Service("devices")
     tracks = app.own_keys(list[int], **KINDS[kind])
 
-    @app.on("report")
+    @app.on("report", once=False)
     async def report(request: Request, position: int) -> None:
         async with tracks.of(request).turn():
             tracks.of(request).state.append(position)
 
-    @app.on("track")
+    @app.on("track", once=False)
     async def track(request: Request) -> list[int]:
         async with tracks.of(request).turn():
             return tracks.of(request).state

@@ -39,7 +39,7 @@ class Outbox:
             for number in numbers:
                 await keys.of(request).remind("send", id=name, data=number, after=0)
 
-        @app.on("change")
+        @app.on("change", once=False)
         async def change(request: Request, takes: float) -> None:
             async with keys.of(request).turn():
                 keys.of(request).state.append(1)
@@ -202,7 +202,7 @@ async def test_a_reminder_of_the_same_name_in_other_keys_keeps_its_own_options(c
     outbox = Outbox()
     counters = outbox.app.own_keys(int, keys=re.compile(r"^counter"), replicas=0)
 
-    @outbox.app.on("count")
+    @outbox.app.on("count", once=False)
     async def count(request: Request) -> int:
         await counters.of(request).remind("send", after=0)
         return counters.of(request).state

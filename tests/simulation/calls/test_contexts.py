@@ -94,7 +94,7 @@ def test_no_queue_connection_or_idle_worker_has_the_context_of_the_call_that_nee
     async def ping(request: Request) -> None:
         pass
 
-    @app.on("write")
+    @app.on("write", once=False)
     async def write(request: Request) -> None:
         tenant.set("ada")
         counts.of(request).state += 1

@@ -156,7 +156,7 @@ def test_the_variables_of_a_cancelled_handler_need_no_garbage_collection(has_sta
     class Buffer:
         pass
 
-    @app.on("hang", shared=has_state)
+    @app.on("hang", once=False, shared=has_state)
     async def hang(request: Request) -> None:
         buffer = Buffer()
         alive.add(buffer)

@@ -307,7 +307,7 @@ def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
 
     states = app.own_keys(str, initial=initial, replicas=0)
 
-    @app.on("read")
+    @app.on("read", once=False)
     async def read(request: Request) -> str:
         return states.of(request).state
 

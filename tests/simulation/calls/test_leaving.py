@@ -189,7 +189,7 @@ def test_an_interrupted_hand_off_continues_with_the_remaining_copies(seed: int) 
     app = Service("blobs")
     blobs = app.own_keys(bytes, idle=1.0, replicas=0)
 
-    @app.on("keep")
+    @app.on("keep", once=False)
     async def keep(request: Request, size: int) -> None:
         own = blobs.of(request)
         own.state = bytes(size)

@@ -170,7 +170,7 @@ def test_a_reply_that_is_dropped_does_not_cost_the_hand_off(seconds: int, caplog
     async def drop_streams(request: Request, call_next):
         return (await call_next(request)).value
 
-    @app.on("download")
+    @app.on("download", once=False)
     async def download(request: Request) -> Reply[int]:
         await trio.sleep(seconds)
         downloads.of(request).state += 1

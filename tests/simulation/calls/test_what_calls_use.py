@@ -8,7 +8,11 @@ import trio
 
 from swimring import CallError, Request, Service
 
-KINDS = {"plain": {}, "once": {"once": True, "cancellable": True}, "outlasting": {"once": True, "cancellable": False}}
+KINDS = {
+    "plain": {"once": False},
+    "once": {"once": True, "cancellable": True},
+    "outlasting": {"once": True, "cancellable": False},
+}
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -26,7 +30,7 @@ async def test_calls_share_a_few_workers(cluster, place, waits):
 
     if place:
         app.own_keys(int, **place)
-    handlers = [app.on(kind, **options)(add) for kind, options in KINDS.items() if place or not options]
+    handlers = [app.on(kind, **options)(add) for kind, options in KINDS.items() if place or not options["once"]]
     nodes = await cluster.start(2, app)
     for handler in handlers:
         tasks.clear()
@@ -59,7 +63,7 @@ async def test_a_handler_that_can_act_outside_begins_on_a_committed_state(cluste
     app, seen = Service("orders"), []
     orders = app.own_keys(int, durable=True)
 
-    @app.on("pay")
+    @app.on("pay", once=False)
     async def pay(request: Request) -> None:
         orders.of(request).state += 1
 

@@ -67,7 +67,7 @@ def test_each_declaration_of_a_service_has_its_own_limit():
         chats = Chats(keys=re.compile("^a"), forget_after=5, idle=1)
         lasting = chats.service.own_keys(Chat, durable=True, idle=1)
 
-        @chats.service.on("touch")
+        @chats.service.on("touch", once=False)
         async def touch(request):
             request.own.state.count += 1
 

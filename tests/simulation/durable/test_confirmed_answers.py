@@ -14,7 +14,7 @@ async def test_an_answer_that_is_part_of_the_state_shows_no_change_of_a_later_ca
     app, has_read = Service("carts"), trio.Event()
     carts = app.own_keys(list[str], durable=True, one_at_a_time=one_at_a_time)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, item: str, seconds: float) -> None:
         async with carts.of(request).turn():
             carts.of(request).state.append(item)

@@ -125,7 +125,7 @@ def test_a_handler_that_ends_right_after_a_pause_is_saved_before_its_answer():
 
     async def main():
         counters = DurableCounters()
-        add = counters.service.on("add_slowly")(add_slowly)
+        add = counters.service.on("add_slowly", once=False)(add_slowly)
         async with open_sim_cluster() as cluster:
             (one,) = await cluster.start(1, counters.service, profile=QUICK)
             async with trio.open_nursery() as nursery:

@@ -16,7 +16,7 @@ class Photo:
         app = self.app = Service("photos")
         app.own_keys(set[str], durable=True)
 
-        @app.on("tag")
+        @app.on("tag", once=False)
         async def tag(request: Request, name: str) -> None:
             request.own.state.add(name)
 

@@ -32,7 +32,7 @@ class Ledger:
 
         self._read = read
         self.transfers = {
-            "plain": app.on("plain")(transfer),
+            "plain": app.on("plain", once=False)(transfer),
             "once": app.on("once", once=True, cancellable=True)(transfer),
         }
 

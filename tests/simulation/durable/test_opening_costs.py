@@ -25,7 +25,7 @@ class Alarms:
         async def plan(request: Request, name: str, at: float) -> None:
             await request.own.remind(name, after=at - trio.current_time())
 
-        @self.app.on("add")
+        @self.app.on("add", once=False)
         async def add(request: Request, pause: float = 0.0) -> None:
             request.own.state += 1
             await trio.sleep(pause)

@@ -88,7 +88,7 @@ async def test_the_return_of_a_member_costs_a_called_key_one_read_and_casts_keep
     app.own_keys(int, durable=True, one_at_a_time=one_at_a_time)
     begun = []
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, number: int) -> None:
         async with request.own.turn():
             request.own.state += 1
@@ -158,7 +158,7 @@ async def test_a_member_that_leaves_in_good_order_costs_no_read(cluster):
     app = Service("orders")
     app.own_keys(int, durable=True)
 
-    @app.on("order")
+    @app.on("order", once=False)
     async def order(request: Request) -> None:
         request.own.state += 1
 

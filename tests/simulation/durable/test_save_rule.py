@@ -145,7 +145,7 @@ class Program:
             return request.own.state if request.key.endswith("state") else len(await lines.of(request).page())
 
         functions = plain, child_task, long_poll, upload, generator, follower, channel, reply_function, reminder
-        self.handlers = {function.__name__: app.on(function.__name__)(function) for function in functions}
+        self.handlers = {function.__name__: app.on(function.__name__, once=False)(function) for function in functions}
         self.count = count
 
     async def call(self, node, case):

@@ -35,7 +35,7 @@ def counters(**options):
     app = Service("counters")
     app.own_keys(int, **{"replicas": 0} | options)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> int:
         request.own.state += 1
         await request.own.checkpoint()

@@ -367,7 +367,7 @@ async def test_a_deadlock_has_its_own_advice(cluster, pairs, cause):
     assert (await shown(port, "unclear"))["do"] == ADVICE_BY_CAUSE[cause].do
 
 
-@pytest.mark.parametrize("options", [{}, {"once": True}, {"shared": True}], ids=str)
+@pytest.mark.parametrize("options", [{"once": False}, {"once": True}, {"shared": True}], ids=str)
 async def test_a_state_that_does_not_load_has_its_own_advice(cluster, options):
     changed = Service("app")
     numbers = changed.own_keys(int, durable=True)

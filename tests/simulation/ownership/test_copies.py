@@ -106,7 +106,7 @@ def test_keys_and_states_of_any_size_are_transferred_in_several_messages(seed: i
     app = Service("counter")
     blobs = app.own_keys(bytes, replicas=0)
 
-    @app.on("keep")
+    @app.on("keep", once=False)
     async def keep(request: Request, size: int) -> None:
         own = blobs.of(request)
         own.state = bytes(size)
@@ -174,7 +174,7 @@ def test_a_state_that_was_not_checkpointed_is_handed_off_in_a_planned_move(seed:
     app = Service("counter")
     notes = app.own_keys(list[str], replicas=0)
 
-    @app.on("note")
+    @app.on("note", once=False)
     async def note(request: Request, text: str) -> list[str]:
         notes.of(request).state.append(text)
         return notes.of(request).state
@@ -201,12 +201,12 @@ def test_a_service_can_have_a_type_of_state_for_each_pattern_of_keys(seed: int) 
     rooms = app.own_keys(list[str], keys=re.compile("^room:"), replicas=0)
     users = app.own_keys(int, keys=re.compile("^user:"), idle=5.0, replicas=0)
 
-    @app.on("say")
+    @app.on("say", once=False)
     async def say(request: Request, text: str) -> list[str]:
         rooms.of(request).state.append(text)
         return rooms.of(request).state
 
-    @app.on("greet")
+    @app.on("greet", once=False)
     async def greet(request: Request) -> int:
         users.of(request).state += 1
         return users.of(request).state
@@ -262,14 +262,14 @@ def test_a_state_that_cannot_be_stored_or_loaded_fails_the_call(seed: int) -> No
     texts = app.own_keys(str, replicas=0)
     numbers = later.own_keys(int, replicas=0)
 
-    @app.on("keep")
+    @app.on("keep", once=False)
     async def keep(request: Request, size: int) -> int:
         own = texts.of(request)
         own.state = "x" * size
         await own.checkpoint()
         return size
 
-    @later.on("read")
+    @later.on("read", once=False)
     async def read(request: Request) -> int:
         return numbers.of(request).state
 

@@ -69,7 +69,7 @@ class Bank:
         self.service = Service("bank")
         self.accounts = self.service.own_keys(Cached, replicas=0)
 
-        @self.service.on("add")
+        @self.service.on("add", once=False)
         async def add(request: Request) -> int:
             own = self.accounts.of(request)
             key, fence, cached = str(request.key), own.fence.number, own.state

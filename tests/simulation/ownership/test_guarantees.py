@@ -35,7 +35,7 @@ class Bank:
         """Amounts whose checkpoints were refused."""
         self.service.error(Poor)
 
-        @self.service.on("put")
+        @self.service.on("put", once=False)
         async def put(request: Request, amount: int, seconds: float = 0.0) -> int:
             own = self.accounts.of(request)
             with trio.CancelScope(shield=seconds > 0):
@@ -47,7 +47,7 @@ class Bank:
                 self.too_late.append(amount)
             return own.state
 
-        @self.service.on("take")
+        @self.service.on("take", once=False)
         async def take(request: Request, amount: int, seconds: float = 0.0) -> int:
             """Without a checkpoint."""
             own = self.accounts.of(request)
@@ -144,7 +144,7 @@ def test_no_item_leaves_after_the_next_owner_has_opened(seed: int) -> None:
 def test_streams_of_a_reply_end_when_the_key_moves(seed: int) -> None:
     bank, heard = Bank(idle=2.0), list[float]()
 
-    @bank.service.on("follow")
+    @bank.service.on("follow", once=False)
     async def follow(request: Request) -> Reply[int]:
         return Reply(bank.accounts.of(request).state, {"ticks": tick, "silence": be_silent})
 
@@ -301,13 +301,13 @@ def test_state_that_a_drain_could_not_hand_off_survives_on_replicas(seed: int, r
     app = Service("blobs")
     blobs = app.own_keys(bytes, replicas=replicas)
 
-    @app.on("keep")
+    @app.on("keep", once=False)
     async def keep(request: Request, size: int) -> None:
         own = blobs.of(request)
         own.state = bytes(size)
         await own.checkpoint()
 
-    @app.on("size")
+    @app.on("size", once=False)
     async def size(request: Request) -> int:
         return len(blobs.of(request).state)
 
@@ -352,7 +352,7 @@ def test_a_crash_loses_only_a_change_whose_save_was_put_off(seed: int, save: boo
         app = Service("counters")
         counters = app.own_keys(int, replicas=1, one_at_a_time=False)
 
-        @app.on("add")
+        @app.on("add", once=False)
         async def add(request: Request, amount: int, save: bool) -> int:
             own = counters.of(request)
             async with own.turn(save=save):

@@ -8,7 +8,7 @@ app = Service("counters")
 app.own_keys(int, replicas=0)
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request) -> int:
     request.own.state += 1
     return request.own.state

@@ -40,7 +40,7 @@ class Records:
         self.service = Service("records")
         self.owned = self.service.own_keys(Record, replicas=replicas, sync=sync, one_at_a_time=one_at_a_time)
 
-        @self.service.on("write")
+        @self.service.on("write", once=False)
         async def write(request: Request, value: int) -> int:
             own = self.owned.of(request)
             async with own.turn():
@@ -55,7 +55,7 @@ class Records:
                 own.state.reads += counts_reads
                 return own.state.value
 
-        @self.service.on("give up")
+        @self.service.on("give up", once=False)
         async def give_up(request: Request, value: int) -> int:
             """Abandon a checkpoint, and leave a later state to the hand-off."""
             own = self.owned.of(request)

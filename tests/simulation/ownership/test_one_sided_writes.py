@@ -16,7 +16,7 @@ async def read(request: Request) -> int:
     return counters.of(request).state
 
 
-@app.on("change")
+@app.on("change", once=False)
 async def change(request: Request) -> int:
     counters.of(request).state += 1
     return counters.of(request).state

@@ -71,7 +71,7 @@ def test_checkpoints_that_wait_for_the_end_of_a_pause_keep_the_last_state(seed: 
     sums = app.own_keys(int, replicas=2, one_at_a_time=False)
     counted: list[int] = []
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> int:
         await trio.sleep(0.1)
         own = sums.of(request)
@@ -111,7 +111,7 @@ def test_a_state_that_is_too_large_fails_no_other_checkpoint_after_a_pause(seed:
     notes = app.own_keys(str, replicas=1, one_at_a_time=False)
     failed: list[str] = []
 
-    @app.on("write")
+    @app.on("write", once=False)
     async def write(request: Request, text: str) -> None:
         await trio.sleep(0.1)
         own = notes.of(request)

@@ -42,7 +42,7 @@ async def write(request: Request, number: int) -> bool:
     return request.node.partition_ended is not None and len(request.node.ring()) == len(request.node.members)
 
 
-@notebook.on("read")
+@notebook.on("read", once=False)
 async def read(request: Request) -> list[int]:
     return notes.of(request).state.numbers
 

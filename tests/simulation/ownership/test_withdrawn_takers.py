@@ -13,7 +13,7 @@ async def beside_a_withdrawn_node(cluster):
     app = Service("texts")
     texts = app.own_keys(str, replicas=1)
 
-    @app.on("append")
+    @app.on("append", once=False)
     async def append(request: Request, text: str) -> int:
         own = texts.of(request)
         own.state += text

@@ -362,7 +362,7 @@ async def test_a_next_owner_without_resources_waits_long_enough_for_a_slow_exit(
     plain = Service("game")
     plain.own_keys(dict[str, int], durable=True, budget=4)
 
-    @plain.on("visit")
+    @plain.on("visit", once=False)
     async def visit(request: Request, guest: int = 0, takes: float = 0) -> int:
         return request.own.state["points"]
 

@@ -37,7 +37,7 @@ def make_counters(**options):
     app = Service("counters")
     app.own_keys(int, durable=True, **options)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, seconds: float) -> int:
         if seconds:
             await request.own.wait_moving()

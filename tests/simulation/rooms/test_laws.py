@@ -89,7 +89,7 @@ class Program:
             keys.resource(empty)
         self.read = read
         self.handlers = {
-            "plain": self.app.on("plain")(act),
+            "plain": self.app.on("plain", once=False)(act),
             "once": self.app.on("once", once=True, cancellable=True)(act),
         }
         self.handlers["reminder"] = remind

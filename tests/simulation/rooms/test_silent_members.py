@@ -22,7 +22,7 @@ def make_counters(*, has_resource, budget):
     if has_resource:
         counters.resource(room)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> int:
         request.own.state += 1
         return request.own.state

@@ -77,7 +77,7 @@ async def test_finishing_a_write_shows_its_records_and_nothing_of_a_later_handle
     balances = bank.own_keys(int, durable=True)
     credits_ = balances.records("credits", int)
 
-    @bank.on("credit")
+    @bank.on("credit", once=False)
     async def credit(request: Request) -> None:
         balances.of(request).state += 1
         credits_.of(request).append(1)
@@ -85,7 +85,7 @@ async def test_finishing_a_write_shows_its_records_and_nothing_of_a_later_handle
             await balances.of(request).checkpoint()
         await trio.sleep_forever()
 
-    @bank.on("hesitate")
+    @bank.on("hesitate", once=False)
     async def hesitate(request: Request) -> None:
         own = balances.of(request)
         own.state += 100

@@ -15,7 +15,7 @@ class Games:
         self.app = Service("games")
         self.keys = self.app.own_keys(list[str], **{"replicas": 0} | options)
 
-        @self.app.on("join")
+        @self.app.on("join", once=False)
         async def join(request: Request, player: str) -> None:
             request.own.state.append(player)
             await request.own.checkpoint()
@@ -74,7 +74,7 @@ async def test_an_assignment_counts_until_the_next_deletion(cluster, once, delet
 async def test_a_key_that_starts_over_with_an_invalid_state_stays_deleted_and_fails_its_call(cluster):
     games = Games()
 
-    @games.app.on("restart")
+    @games.app.on("restart", once=False)
     async def restart(request: Request) -> None:
         await request.own.delete()
         await request.own.forget_reminder("clock")

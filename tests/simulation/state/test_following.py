@@ -44,7 +44,7 @@ class Marks:
         self.gaps = 0
         self._numbers = itertools.count(1)
 
-        @self.service.on("write")
+        @self.service.on("write", once=False)
         async def write(request: Request) -> Mark:
             own = self.owned.of(request)
             own.state = Mark(own.fence.number, own.fence.owner, next(self._numbers))

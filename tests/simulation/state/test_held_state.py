@@ -65,7 +65,7 @@ class Bank:
                         await own.remind("due", after=float(word))
             return own.state.cents
 
-        @app.on("spoil")
+        @app.on("spoil", once=False)
         async def spoil(request: Request) -> None:
             async with accounts.of(request).turn():
                 accounts.of(request).state.cents = 0.5
@@ -107,7 +107,7 @@ class Bank:
     def deposit(self, how):
         """Return a handler that reads the state in one turn, and adds 100 in the next."""
 
-        @self.app.on(how)
+        @self.app.on(how, once=False)
         async def deposit(request: Request) -> int:
             async def add():
                 (own.state if how == "anew" else held).cents += 100
@@ -182,7 +182,7 @@ async def wait_for_twenty(own):
 async def test_a_follower_saves_no_change_of_a_replaced_object(cluster, durable, follows_in_task, what, kind):
     bank = Bank(kind, one_at_a_time=True, durable=durable)
 
-    @bank.app.on("bonus")
+    @bank.app.on("bonus", once=False)
     async def bonus(request: Request) -> int:
         own = bank.accounts.of(request)
         account = own.state
@@ -241,7 +241,7 @@ async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluste
     bank = Bank(kind, one_at_a_time=True)
     acknowledged = []
 
-    @bank.app.on("bonus")
+    @bank.app.on("bonus", once=False)
     async def bonus(request: Request) -> Reply[None]:
         own = bank.accounts.of(request)
         account = own.state
@@ -362,7 +362,7 @@ async def test_a_due_reminder_of_a_cancelled_write_is_stored_when_its_key_is_idl
 async def test_a_deleted_key_keeps_the_changes_of_later_calls_as_a_new_key_does(cluster, closing, cents):
     bank = Bank(one_at_a_time=True, durable=False, idle=1)
 
-    @bank.app.on("change")
+    @bank.app.on("change", once=False)
     async def change(request: Request, cents: int, *, deletes: bool = False) -> int:
         if deletes:
             await bank.accounts.of(request).delete()

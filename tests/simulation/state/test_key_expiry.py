@@ -55,7 +55,7 @@ class Visits:
         self.wrong: list[str] = []
         self.outcomes: Counter[str] = Counter()
 
-        @self.service.on("visit")
+        @self.service.on("visit", once=False)
         async def visit(request: Request) -> int:
             own = self.owned.of(request)
             own.state += 1
@@ -185,7 +185,7 @@ async def test_a_running_call_keeps_the_copies_and_the_row_in_use(cluster, short
     service = Service("counter")
     counters = service.own_keys(int, forget_after=FORGET_AFTER, **options)
 
-    @service.on("add")
+    @service.on("add", once=False)
     async def add(request: Request, *, stays: bool = False) -> int:
         counters.of(request).state += 1
         await counters.of(request).checkpoint()

@@ -269,7 +269,7 @@ async def test_an_answer_that_waits_after_a_pause_does_not_show_the_change_of_an
     app = Service("queues")
     queues = app.own_keys(list[int], one_at_a_time=False, replicas=1)
 
-    @app.on("enter")
+    @app.on("enter", once=False)
     async def enter(request: Request):
         await trio.sleep(1)
         async with queues.of(request).turn(save=False):

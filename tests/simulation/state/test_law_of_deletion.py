@@ -370,7 +370,7 @@ async def test_a_key_starts_over_in_place_although_no_reminder_has_a_handler(clu
         own.state[:] = [player]
         await own.forget_reminder("clock")
 
-    @app.on("players")
+    @app.on("players", once=False)
     async def players(request: Request) -> list[str]:
         return games.of(request).state
 

@@ -83,7 +83,7 @@ class Shop:
         self.handlers = {
             "outlasting": app.on("outlasting", once=True, cancellable=False)(buy),
             "cancellable": app.on("cancellable", once=True, cancellable=True)(buy),
-            "plain": app.on("plain")(buy),
+            "plain": app.on("plain", once=False)(buy),
             "stream": app.on("stream", idempotent=True)(stream),
         }
 

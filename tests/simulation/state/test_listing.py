@@ -33,7 +33,7 @@ class Links:
         self.service = Service("links")
         self.links = self.service.own_keys(int, replicas=replicas)
 
-        @self.service.on("save")
+        @self.service.on("save", once=False)
         async def save(request: Request) -> None:
             own = self.links.of(request)
             own.state += 1

@@ -174,7 +174,7 @@ def test_a_load_that_calls_its_own_key_is_refused(seed: int) -> None:
 
         numbers = app.own_keys(int, initial=load, replicas=0)
 
-        @app.on("get")
+        @app.on("get", once=False)
         async def get(request: Request) -> int:
             return numbers.of(request).state
 

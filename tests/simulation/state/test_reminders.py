@@ -40,7 +40,7 @@ class Links:
         self.ended: Counter[str] = Counter()
         self.late: list[float] = []
 
-        @self.service.on("save")
+        @self.service.on("save", once=False)
         async def save(request: Request, after: float) -> None:
             own = self.links.of(request)
             own.state += 1

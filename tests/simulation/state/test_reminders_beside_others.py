@@ -73,7 +73,7 @@ class Bank:
                 await request.own.remind("watch", id=f"watch {number}", after=0)
             await request.own.remind("ring", after=3)
 
-        @self.app.on("transfer")
+        @self.app.on("transfer", once=False)
         async def transfer(request: Request, seconds: float) -> None:
             request.own.state["ada"] -= 5
             await trio.sleep(seconds)

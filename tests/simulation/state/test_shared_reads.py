@@ -40,12 +40,12 @@ async def history(request: Request, work: float = 0.0) -> list[str]:
     return chats.of(request).state.words
 
 
-@app.on("history in turn")
+@app.on("history in turn", once=False)
 async def history_in_turn(request: Request) -> list[str]:
     return chats.of(request).state.words
 
 
-@app.on("ask itself")
+@app.on("ask itself", once=False)
 async def ask_itself(request: Request) -> list[str]:
     chats.of(request).state.words.append("not kept")
     return await request.node.call(history, request.key)

@@ -23,13 +23,13 @@ class Texts:
         self.owned = self.service.own_keys(str, **{"replicas": 0} | options)  # type: ignore[call-overload]
         self.handled: list[str | bytes | None] = []
 
-        @self.service.on("keep")
+        @self.service.on("keep", once=False)
         async def keep(request: Request, size: int) -> None:
             self.handled.append(request.key)
             self.owned.of(request).state = "x" * size
             await self.owned.of(request).checkpoint()
 
-        @self.service.on("change")
+        @self.service.on("change", once=False)
         async def change(request: Request, size: int) -> None:
             self.owned.of(request).state = "x" * size
 
@@ -41,7 +41,7 @@ class Texts:
         async def copy(request: Request) -> None:
             await self.owned.of(request).checkpoint()
 
-        @self.service.on("remind")
+        @self.service.on("remind", once=False)
         async def remind(request: Request, size: int) -> None:
             self.owned.of(request).state = "x" * size
             await self.owned.of(request).remind("look", after=120)

@@ -126,7 +126,7 @@ async def test_a_side_that_only_stored_an_error_does_not_win_over_a_side_that_wr
 async def test_a_change_without_a_checkpoint_moves_with_a_key_that_had_only_a_stored_error(cluster):
     shop = Shop(durable=False)
 
-    @shop.wallets.on("jot")
+    @shop.wallets.on("jot", once=False)
     async def jot(request) -> None:
         shop.spent.of(request).state = 3
 

@@ -25,7 +25,7 @@ class Accounts:
         balances = self.service.own_keys(int, one_at_a_time=one_at_a_time, replicas=0)
         self.background: trio.Nursery | None = None
 
-        @self.service.on("add")
+        @self.service.on("add", once=False)
         @in_turn
         async def add(request: Request, by: int) -> int:
             balances.of(request).state += by
@@ -72,7 +72,7 @@ class Accounts:
                 raise answer.error
             return int(answer.value)
 
-        @self.service.on("later")
+        @self.service.on("later", once=False)
         async def later(request: Request) -> int:
             """Call without waiting for the answer: once as a cast, once from a task that outlives the handler."""
             assert self.background is not None

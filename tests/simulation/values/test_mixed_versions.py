@@ -61,14 +61,14 @@ def version(cart: type[Any], line: type[Any]) -> Carts:
     app = Service("carts")
     carts = app.own_keys(cart, replicas=1)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request, product: str) -> cart:  # type: ignore[valid-type]
         own = carts.of(request)
         own.state.lines.append(line(product))
         await own.checkpoint()
         return own.state
 
-    @app.on("promote")
+    @app.on("promote", once=False)
     async def promote(request: Request) -> None:
         own = carts.of(request)
         own.state.coupon = "half"

@@ -87,7 +87,7 @@ async def note(request: Request, reminder: Reminder[User]) -> None:
     notes.of(request).state.append(reminder.data)
 
 
-@app.on("read")
+@app.on("read", once=False)
 async def read(request: Request, most: int = pydantic.Field(10, gt=0)) -> list[User]:
     return notes.of(request).state[:most]
 

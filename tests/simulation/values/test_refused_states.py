@@ -40,7 +40,7 @@ async def bid(request: Request) -> int:
     return lots.of(request).state.bids
 
 
-@app.on("read")
+@app.on("read", once=False)
 async def read(request: Request) -> int:
     if not lots.of(request).kept:
         await lots.of(request).checkpoint()
@@ -61,7 +61,7 @@ async def edit(request: Request, how: str, then: str) -> None:
         lot.ends, lot.picture = None, b""
 
 
-edit_plainly, edit_once = app.on("edit")(edit), app.on("edit once", once=True)(edit)
+edit_plainly, edit_once = app.on("edit", once=False)(edit), app.on("edit once", once=True)(edit)
 
 
 @app.on("spoil later")

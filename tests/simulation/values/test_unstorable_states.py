@@ -34,14 +34,14 @@ async def a_minute_after(changes, *, holds_for=0, is_followed=False):
     app = Service("rooms")
     rooms = app.own_keys(Room, replicas=0, sync=False)
 
-    @app.on("change")
+    @app.on("change", once=False)
     async def change(request: Request) -> None:
         vars(rooms.of(request).state).update(changes)
         if holds_for:
             await trio.sleep(holds_for)
             rooms.of(request).state.guest = None
 
-    @app.on("is_changed")
+    @app.on("is_changed", once=False)
     async def is_changed(request: Request) -> bool:
         return changes.items() <= vars(rooms.of(request).state).items()
 
@@ -101,7 +101,7 @@ def test_the_key_that_was_called_last_does_not_wait_for_the_other_open_ones(capl
     app = Service("counts")
     counts = app.own_keys(int, replicas=0, sync=False)
 
-    @app.on("put")
+    @app.on("put", once=False)
     async def put(request: Request, count: Any) -> None:
         counts.of(request).state = count
 
@@ -133,7 +133,7 @@ async def test_the_trial_of_a_union_or_of_a_part_that_pydantic_reads_draws_no_id
     app = Service("halls")
     halls = app.own_keys(Hall, replicas=0, sync=False)
 
-    @app.on("sell")
+    @app.on("sell", once=False)
     async def sell(request: Request) -> int:
         hall = halls.of(request).state
         hall.last = hall.by_price[9.5] = Ticket(name="stalls")
@@ -165,7 +165,7 @@ async def test_production_calls_no_registered_dump_on_trial(cluster):
     app = Service("queues")
     queues = app.own_keys(dict[str, Numbers], replicas=0, sync=False)
 
-    @app.on("take")
+    @app.on("take", once=False)
     async def take(request: Request) -> int:
         return next(queues.of(request).state.setdefault("bakery", Numbers(1)))
 
@@ -184,7 +184,7 @@ async def test_production_warns_of_a_plain_state_that_is_too_large(cluster, capl
     app = Service("albums")
     albums = app.own_keys(Album, replicas=0, sync=False)
 
-    @app.on("add")
+    @app.on("add", once=False)
     async def add(request: Request) -> None:
         albums.of(request).state.photos.append(bytes(600_000))
 

@@ -8,7 +8,7 @@ app = Service("tally")
 tallies = app.own_keys(int, replicas=1)
 
 
-@app.on("bump")
+@app.on("bump", once=False)
 async def bump(request: Request) -> int:
     await trio.sleep(0.2)
     own = tallies.of(request)

@@ -26,7 +26,7 @@ async def digest(request: Request) -> bytes:
     return sha256(b"".join([chunk async for chunk in request.streams["file"]])).digest()
 
 
-@app.on("store")
+@app.on("store", once=False)
 async def store(request: Request) -> bytes:
     uploads.of(request).state += 1
     return await digest(request)

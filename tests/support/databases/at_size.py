@@ -38,7 +38,7 @@ accounts = app.own_keys(Account, durable=True, find_by=["plan"], forget_after=30
 payments = accounts.records("payments", int)
 
 
-@app.on("create")
+@app.on("create", once=False)
 async def create(request: Request, kind: str) -> None:
     own = accounts.of(request)
     own.state.plan = kind

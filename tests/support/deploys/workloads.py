@@ -86,7 +86,7 @@ class Lists:
         async def append(request: Request, number: int) -> None:
             request.own.state.append(number)
 
-        @self.app.on("read")
+        @self.app.on("read", once=False)
         async def read(request: Request) -> list[int]:
             return request.own.state
 
@@ -100,7 +100,7 @@ class Keys(Lists):
     keys = 6
 
     def declare(self, _options):
-        @self.app.on("work")
+        @self.app.on("work", once=False)
         async def work(request: Request, number: int, seconds: float) -> None:
             await trio.sleep(seconds)
             request.own.state.append(number)

@@ -14,7 +14,7 @@ async def redeem(request: Request, voucher: str) -> None:
     raise RuntimeError(f"the table of vouchers lacks {voucher}")
 
 
-@events.on("reprice")
+@events.on("reprice", once=False)
 async def reprice(request: Request) -> None:
     await trio.sleep(0.2)  # for a service of prices, while it holds the turn
     halls.of(request).state.cents += 1

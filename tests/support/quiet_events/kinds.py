@@ -146,7 +146,7 @@ def keyed_kinds(service, **options):
         counters.of(request).state += 1
         return counters.of(request).state
 
-    @service.on("note")
+    @service.on("note", once=False)
     async def note(request: Request, number: int, piece: int) -> None:
         with handler_of(number) as use:
             is_next = counters.of(request).state == number * len(PIECES) + piece

@@ -117,10 +117,10 @@ class World:
         async def run_inside(request: Request) -> None:
             await self.inside(request.node)
 
-        self.order = self.app.on("order")(order)
+        self.order = self.app.on("order", once=False)(order)
         self.order_once = self.app.on("order_once", once=True)(order)
         self.read = self.app.on("read", idempotent=True)(read)
-        self.take_turns = self.app.on("take_turns")(take_turns)
+        self.take_turns = self.app.on("take_turns", once=False)(take_turns)
         self.run_inside = self.app.on("run_inside")(run_inside)
 
 

@@ -30,7 +30,7 @@ rooms = {
 app.own_keys(int, keys=re.compile("^counter"), durable=True)  # plain keys, with the default budget
 
 
-@app.on("count")
+@app.on("count", once=False)
 async def count(request: Request, seconds: float) -> int:
     await trio.sleep(seconds)
     request.own.state += 1

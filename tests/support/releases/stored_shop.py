@@ -130,7 +130,7 @@ values = Service("values")
 stored_values = values.own_keys(Values, durable=True)
 
 
-@values.on("put")
+@values.on("put", once=False)
 async def put_values(request: Request) -> None:
     stored_values.of(request).state = Values(**values_of(RELEASE))
 

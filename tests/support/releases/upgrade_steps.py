@@ -1,5 +1,6 @@
 """The upgrade steps that programs of the previous release's manual and examples need. docs/changes.md has each."""
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -12,4 +13,16 @@ class Step:
     """Takes the step in the source of one file."""
 
 
-STEPS: list[Step] = []
+def say_once_in_handlers(source):
+    """With False, a handler does what it did in the previous release."""
+    return re.sub(r'(?m)^( *@[\w.]+\.on\("[^"]+")\)$', r"\1, once=False)", source)
+
+
+def say_once_in_consumers(source):
+    return re.sub(r"(@[\w.]+\.consume\()(?!.*once=)", r"\1once=False, ", source)
+
+
+STEPS: list[Step] = [
+    Step("a handler that can change its key", say_once_in_handlers),
+    Step("say consume(once=False)", say_once_in_consumers),
+]

@@ -500,7 +500,7 @@ class InSerializerOfState(Place):
 
         keys = self.app.own_keys(State, durable=True, idle=0.1)
 
-        @self.app.on("work")
+        @self.app.on("work", once=False)
         async def work(request: Request) -> int:
             keys.of(request).state.last = word(request.key)
             await keys.of(request).checkpoint()
@@ -582,7 +582,7 @@ class InIndex(WithoutTraceback):
 
         keys = self.app.own_keys(State, durable=True, find_by=["rank"])
 
-        @self.app.on("work")
+        @self.app.on("work", once=False)
         async def work(request: Request) -> int:
             keys.of(request).state.key = request.key
             await keys.of(request).checkpoint()

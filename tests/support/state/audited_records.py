@@ -102,10 +102,13 @@ class AuditedRecords:
         self.appends = [
             app.on("once", once=True, cancellable=True)(append),
             app.on("pure", once=True, pure=True)(append),
-            app.on("plain")(append),
+            app.on("plain", once=False)(append),
         ]
-        self.fail, self.outgrow = app.on("fail", once=True, cancellable=True)(fail), app.on("outgrow")(outgrow)
-        self.hang, self.note = app.on("hang")(hang), app.on("note")(note)
+        self.fail, self.outgrow = (
+            app.on("fail", once=True, cancellable=True)(fail),
+            app.on("outgrow", once=False)(outgrow),
+        )
+        self.hang, self.note = app.on("hang", once=False)(hang), app.on("note", once=False)(note)
         self.delete, self.read = app.on("delete", once=True)(delete), app.on("read", idempotent=True)(read)
         self.peek = app.on("peek", idempotent=True, shared=True)(peek)
         self.watch = app.on("watch", idempotent=True, shared=True)(watch)

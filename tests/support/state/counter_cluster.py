@@ -57,7 +57,7 @@ class Counters:
         self._numbers = itertools.count()
         self.work = work
 
-        @self.service.on("add")
+        @self.service.on("add", once=False)
         async def add(request: Request, by: int = 1) -> int:
             own = self.owned.of(request)
             own.state.value += by

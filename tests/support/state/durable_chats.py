@@ -68,7 +68,7 @@ class Chats:
             await run(request, "job")
 
         self.say = app.on("say", once=True, pure=True)(say)
-        self.say_plainly = app.on("say_plainly")(say)
+        self.say_plainly = app.on("say_plainly", once=False)(say)
         self.name = app.on("name", once=True)(name)
         self.read = app.on("read", idempotent=True)(read)
         self.peek = app.on("peek", idempotent=True, shared=True)(read)

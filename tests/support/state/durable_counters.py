@@ -70,9 +70,9 @@ class DurableCounters:
             app.own_keys(int, replicas=0)
 
         self.add = app.on("add", once=True, pure=True)(add)
-        self.add_with_checkpoint = app.on("add_with_checkpoint")(add_with_checkpoint)
-        self.add_without_checkpoint = app.on("add_without_checkpoint")(add_without_checkpoint)
-        self.add_and_hang = app.on("add_and_hang")(add_and_hang)
+        self.add_with_checkpoint = app.on("add_with_checkpoint", once=False)(add_with_checkpoint)
+        self.add_without_checkpoint = app.on("add_without_checkpoint", once=False)(add_without_checkpoint)
+        self.add_and_hang = app.on("add_and_hang", once=False)(add_and_hang)
         self.read = app.on("read", idempotent=True)(read)
         self.peek = app.on("peek", idempotent=True, confirmed=False)(read)
         self.delete = app.on("delete", once=True, cancellable=True)(delete)

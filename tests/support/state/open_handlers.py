@@ -18,7 +18,7 @@ async def read(request: Request) -> list[str]:
     return lists.of(request).state
 
 
-@app.on("take")
+@app.on("take", once=False)
 async def take(request: Request) -> str:
     """Wait for a job, and hand it out without a checkpoint."""
     own = lists.of(request)

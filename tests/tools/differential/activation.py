@@ -43,7 +43,7 @@ def draw_service(rng: random.Random, lines: list[str]) -> Service:
             request.own.state += 1
             return request.own.state
 
-    app.on("add")(add)
+    app.on("add", once=False)(add)
     app.on("add once", once=True, **CANCELLABLE)(add)
 
     @app.on("read", shared=True)

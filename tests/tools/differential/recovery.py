@@ -22,7 +22,7 @@ app = Service("counters")
 counters = app.own_keys(int, replicas=0)
 
 
-@app.on("add")
+@app.on("add", once=False)
 async def add(request: Request, amount: int) -> int:
     own = counters.of(request)
     if amount:

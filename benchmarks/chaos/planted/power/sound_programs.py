@@ -420,7 +420,7 @@ async def test_keys_in_memory(cluster, handler):
     app = Service("laps")
     laps = app.own_keys(int, replicas=0)
 
-    @app.on("lap")
+    @app.on("lap", once=False)
     async def lap(request: Request) -> int:
         if handler == "waits":
             await trio.sleep(0.005)

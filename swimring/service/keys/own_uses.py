@@ -1,4 +1,4 @@
-"""Finds out whether a handler waits for anything but its own key.
+"""Finds out what a handler uses of its own key, and whether it waits for anything else.
 
 The bytecode is read, since a function may have no source. One pass follows what each instruction leaves on the stack
 (*abstract interpretation*). A wait is the key's own only if its receiver is ``request.own``, ``keys.of(...)`` for an
@@ -8,13 +8,11 @@ of a channel is not taken for that of the key. In doubt, the handler waits for o
 
 import dis
 import inspect
+from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from types import FunctionType, MethodType
 from typing import Any
-
-lazy from swimring.service.keys.keyed_state import OwnedKeys
-lazy from swimring.service.keys.records import Records
 
 
 class _Known(Enum):
@@ -31,12 +29,25 @@ class _Known(Enum):
 
 def waits_for_others(function: object) -> bool:
     """Return whether the handler ``function`` awaits anything but methods of its own key."""
+    if not isinstance(function.__func__ if isinstance(function, MethodType) else function, FunctionType):
+        return True
+    return any(_begins_wait(step) and top is not _Known.OWN_CALL for step, top in _follow(function))
+
+
+def uses_of_own(function: object) -> set[str]:
+    """Return the attributes of its key or its records that ``function`` names. Those of its helpers are missing."""
+    steps = _follow(function)
+    return {step.argval for step, top in steps if top is _Known.OWN and step.opname in {"LOAD_ATTR", "STORE_ATTR"}}
+
+
+def _follow(function: object) -> Iterator[tuple[dis.Instruction, object]]:
+    """Yield each instruction of a handler, with the top of the stack before it."""
     bound = []
     if isinstance(function, MethodType):
         bound = [function.__self__]
         function = function.__func__
     if not isinstance(function, FunctionType):
-        return True
+        return
     variables = dict(zip(function.__code__.co_varnames, [*bound, _Known.REQUEST], strict=False))
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # it has no value yet
@@ -46,14 +57,12 @@ def waits_for_others(function: object) -> bool:
     stacks_after_jumps: dict[int, list[Any]] = {}
     for step in dis.get_instructions(function):
         stack = stacks_after_jumps.pop(step.offset, stack)
-        if _begins_wait(step) and _peek(stack) is not _Known.OWN_CALL:
-            return True
+        yield step, _peek(stack)
         if step.jump_target is not None:
             stacks_after_jumps[step.jump_target] = _after(stack, dis.stack_effect(step.opcode, step.arg, jump=True), [])
         if step.opname != "EXTENDED_ARG":
             effect = dis.stack_effect(step.opcode, step.arg, jump=False)
             stack = _after(stack, effect, _results(step, effect, stack, variables, function.__globals__))
-    return False
 
 
 def _begins_wait(step: dis.Instruction) -> bool:
@@ -103,7 +112,7 @@ def _attribute(value: object, name: str) -> object:
 
 def _of_returns_own(value: object) -> bool:
     """Return whether ``value.of(request)`` returns the handler's key, its records, or a recipe's handle of the key."""
-    return issubclass(type(value), OwnedKeys | Records) or hasattr(type(value), "_of_wraps_own")
+    return hasattr(type(value), "_of_wraps_own")
 
 
 def _peek(stack: list[Any], depth: int = 1) -> object:
