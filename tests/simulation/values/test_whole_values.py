@@ -88,6 +88,38 @@ def test_an_index_of_the_constructor_holds_the_items_but_a_stored_copy_stays_a_c
     assert back.featured is not FEATURED
 
 
+@dataclass
+class Page:
+    draft: list[Item]
+    published: list[Item] = field(init=False)
+
+    def __post_init__(self):
+        self.published = list(self.draft)
+
+
+class Synced(pydantic.BaseModel):
+    draft: list[Item]
+    _published: dict[int, Item] = pydantic.PrivateAttr()
+
+    def model_post_init(self, context):
+        self._published = dict(enumerate(self.draft))
+
+
+@pytest.mark.parametrize("copied", [[], [1], [0, 1]])
+@pytest.mark.parametrize(("kind", "hidden"), [(Page, "published"), (Synced, "_published")])
+def test_each_item_of_a_built_field_comes_back_shared_or_copied_as_it_was(kind, hidden, copied):
+    page = kind(draft=[Item("tea"), Item("rum")])
+    for position in copied:
+        getattr(page, hidden)[position] = Item(page.draft[position].sku)
+    form = StateForm(kind, setting="pages")
+    for _ in range(2):
+        page, unknown = form.restore(form.dump(page))
+        assert not unknown
+        assert [
+            position for position in (0, 1) if getattr(page, hidden)[position] is not page.draft[position]
+        ] == copied
+
+
 # -------------------------------------------------------------------------------------------------------------- slots
 
 
