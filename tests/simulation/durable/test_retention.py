@@ -11,7 +11,7 @@ from swimring.admin.inspection.state_file import read_line, to_document
 from swimring.admin.inspection.state_records import ExportedKey, ImportedKey
 from swimring.node import settings
 from swimring.ownership.durable import record_transfer
-from swimring.service.keys import retention
+from swimring.ownership.queues import retention
 from swimring.state.stamps import stamp_of
 from tests.support.state.queues import Queue, do_nothing, note_in_finish, stored_ids
 

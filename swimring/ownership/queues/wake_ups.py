@@ -1,25 +1,37 @@
-"""The reminders that the records of a key need: that of each consumer, and those that remove expired records.
+"""The *wake-ups* of a key: the reminder of each consumer with waiting records, and those that remove expired records.
 
 Each commit derives them from the records that it stores. So no handler can forget one, and no rollback has to undo one.
 """
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from swimring._internal.value_class import replace
+from swimring.ownership.activation.activation import Activation
+from swimring.ownership.activation.stored_work import KeyWork
+from swimring.ownership.leases.lease import Lease
+from swimring.ownership.leases.open_records import OpenRecords
+from swimring.ownership.leases.states import State
 from swimring.service import OwnedKeys, Records
-from swimring.service.keys.retention import stays_for
 from swimring.state import Reminders, StoredReminder
 from swimring.state.consumers import DONE, KEEP, KEPT, Progress, progress_of, retried, with_window
 
-from .lease import Lease
-from .open_records import OpenRecords
-from .states import State
+from .retention import stays_for
 
 
-def with_record_reminders(lease: Lease, owned: OwnedKeys[Any], reminders: Reminders, *, may_arm: bool) -> Reminders:
-    """Return the reminders to commit with the records of the last write. For ``may_arm``, see `next_window`."""
+class Armed(KeyWork[Activation]):
+    """The consumers of one open key whose stored window is open, although no round has begun it: see `next_window`."""
+
+    __slots__ = ("names",)
+
+    def __init__(self, host: Activation) -> None:
+        super().__init__(host)
+        self.names: Final[set[str]] = set()
+
+
+def with_wake_ups(lease: Lease, owned: OwnedKeys[Any], reminders: Reminders) -> Reminders:
+    """Return the reminders to commit with the records of the last write."""
     records = lease.records
     if records is None:
         return reminders
@@ -28,14 +40,14 @@ def with_record_reminders(lease: Lease, owned: OwnedKeys[Any], reminders: Remind
             continue
         if declared.consumer is not None:
             old = _find(reminders, name, "")
-            reminders = _put(reminders, old, _for_consumer(lease, records, name, old, may_arm=may_arm))
+            reminders = _put(reminders, old, _for_consumer(lease, records, name, old))
         if declared.keep is not None and declared.keep < math.inf:
             old = _find(reminders, KEEP, name)
             reminders = _put(reminders, old, _for_retention(records, declared, old))
     return reminders
 
 
-def lacks_record_reminders(owned: OwnedKeys[Any], counters: Mapping[str, int], reminders: Reminders) -> bool:
+def lacks_wake_ups(owned: OwnedKeys[Any], counters: Mapping[str, int], reminders: Reminders) -> bool:
     """Return whether the last save of a key was without a consumer of this program, or with a longer ``keep``.
 
     The times of ``reminders`` count from that save.
@@ -52,7 +64,7 @@ def lacks_record_reminders(owned: OwnedKeys[Any], counters: Mapping[str, int], r
     return False
 
 
-def next_window(lease: Lease, reminder: StoredReminder, progress: Progress, *, may_arm: bool = True) -> StoredReminder:
+def next_window(lease: Lease, reminder: StoredReminder, progress: Progress) -> StoredReminder:
     """Return a consumer's reminder that is due at once, for records that have had no attempt.
 
     If this node is going to run it, it is *armed*: the commit that stores it counts its attempt as lost and reserves
@@ -62,9 +74,10 @@ def next_window(lease: Lease, reminder: StoredReminder, progress: Progress, *, m
     assert records is not None
     now = records.context.boot_time()
     armed = replace(with_window(reminder, progress, records.new_token(), now=now), due=now, lost=1, is_parked=False)
-    if not may_arm or lease.state is not State.OPEN or records.context.reminders_paused.value:
+    key = lease.holder  # an operator's command holds a lease too, and runs no consumer
+    if not isinstance(key, Activation) or lease.state is not State.OPEN or records.context.reminders_paused.value:
         return replace(armed, lost=0, began=None, data=Progress(*progress[:3]).to_data())
-    records.armed.add(reminder.name)
+    key.work(Armed).names.add(reminder.name)
     records.log.keep_recent()  # the round then needs no query for the records that were just appended
     return armed
 
@@ -83,17 +96,13 @@ def drop_record(lease: Lease, reminder: StoredReminder, number: int) -> StoredRe
     return retried(reminder, now=records.context.boot_time())
 
 
-def _for_consumer(
-    lease: Lease, records: OpenRecords, name: str, old: StoredReminder | None, *, may_arm: bool
-) -> StoredReminder | None:
+def _for_consumer(lease: Lease, records: OpenRecords, name: str, old: StoredReminder | None) -> StoredReminder | None:
     counters = records.log.written.last_ids
     done, last = counters.get(DONE + name, 0), counters[name]
     if old is None:
         if last <= done:
             return None
-        return next_window(
-            lease, StoredReminder(name=name, due=0.0), Progress(done, last, records.wall_ms()), may_arm=may_arm
-        )
+        return next_window(lease, StoredReminder(name=name, due=0.0), Progress(done, last, records.wall_ms()))
     progress = progress_of(old) or Progress()
     if (progress.done, progress.last) == (done, last):
         return old

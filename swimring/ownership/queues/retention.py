@@ -11,12 +11,11 @@ one portion in each turn. It removes the expired ones, and stamps those from bef
 import math
 from typing import Any, Final
 
+from swimring.service import KeyState, Reminder
+from swimring.service.keys.records import RecordAccessor, Records, is_behind_cursor, kept_from
 from swimring.state import RecordId, read_place, span_of
 from swimring.state.consumers import DONE, KEEP, KEPT, REMOVED, REMOVED_AT, SHARES_STAMP_FOR
 from swimring.state.stamps import stamp_of, with_stamp, without_stamp
-
-from .records import RecordAccessor, Records, is_behind_cursor, kept_from
-from .reminders import Reminder
 
 STAYS_FOR: Final = 300.0
 """Seconds for which a row stays at least. An export needs the records that were waiting when it read the state."""
@@ -33,9 +32,9 @@ def stays_for(keep: float) -> float:
     return max(keep, STAYS_FOR)
 
 
-async def remove_expired(request: Any, reminder: Reminder[bytes | None]) -> None:
+async def remove_expired(own: KeyState[Any], reminder: Reminder[bytes | None]) -> None:
     """Go on with the pass over one kind of records. The data of the reminder is the last place that it has read."""
-    own, name = request.own, reminder.id
+    name = reminder.id
     declared = own.owned.record_kinds.get(name)
     records, _ = own.open_records()
     if declared is None or declared.keep in {None, math.inf}:
