@@ -19,6 +19,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from inspect import signature
 from itertools import count
 from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
@@ -387,7 +388,8 @@ async def serve(folder: str) -> None:
     logging.disable()
     programs = {name: Program(name, shape) for name, shape in SHAPES.items()}
     routes = FastAPI()
-    routes.include_router(asgi.routes(*(program.once for program in programs.values())))
+    any_key = {"any_key": True} if "any_key" in signature(asgi.routes).parameters else {}  # 0.18 lacks it
+    routes.include_router(asgi.routes(*(program.once for program in programs.values()), **any_key))
     bound = socket.create_server(("127.0.0.1", 0))
     settings = {"listen": "127.0.0.1:0", "cluster": "costs", "profile": "wan", "storage": f"sqlite:///{folder}/keys.db"}
     async with (

@@ -64,8 +64,10 @@ async def count(routers, dependencies, request) -> int:
 async def main() -> None:
     for way, dependencies in ("fast path", [signed_in]), ("with yield", [signed_in, with_yield]):
         for title, (handlers, to_generated, to_chosen) in CASES.items():
-            generated = await count([asgi.routes(*handlers.values())], dependencies, to_generated)
-            chosen = await count([asgi.route(*each) for each in handlers.items()], dependencies, to_chosen)
+            generated = await count([asgi.routes(*handlers.values(), any_key=True)], dependencies, to_generated)
+            chosen = await count(
+                [asgi.route(*each, any_key=True) for each in handlers.items()], dependencies, to_chosen
+            )
             print(f"{way:<12}{title:<22}generated {generated:>6}   chosen {chosen:>6}   {chosen / generated:.2f}")
 
 

@@ -38,4 +38,4 @@ async def watch(request: Request) -> AsyncIterator[int]:
 
 
 web = FastAPI()
-web.include_router(asgi.routes(*services), dependencies=[Depends(signed_in)])
+web.include_router(asgi.routes(*services, any_key=True), dependencies=[Depends(signed_in)])

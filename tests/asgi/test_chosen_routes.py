@@ -122,10 +122,10 @@ def places(response):
 
 def tab_routes():
     return [
-        asgi.route("GET /tabs/{key}", show),
-        asgi.route("POST /tabs/{key}/drinks", add, status=201),
-        asgi.route("PUT /tabs/{key}/drinks/{drink}", add),
-        asgi.route("DELETE /tabs/{key}/drinks/{place}", remove, status=204),
+        asgi.route("GET /tabs/{key}", show, any_key=True),
+        asgi.route("POST /tabs/{key}/drinks", add, status=201, any_key=True),
+        asgi.route("PUT /tabs/{key}/drinks/{drink}", add, any_key=True),
+        asgi.route("DELETE /tabs/{key}/drinks/{place}", remove, status=204, any_key=True),
     ]
 
 
@@ -159,7 +159,7 @@ async def test_chosen_routes_have_the_fast_path(network, monkeypatch):
 @pytest.mark.parametrize("number", ["{number}", "{number:int}"])
 @simulated
 async def test_the_path_and_the_query_are_converted_and_checked(network, way, number):
-    async with served(network, asgi.route(f"GET /echo/{number}", echo), dependencies=way) as web:
+    async with served(network, asgi.route(f"GET /echo/{number}", echo, any_key=True), dependencies=way) as web:
         assert (await web.fetch("GET", "/echo/7")).json == "None 7 1 None"
         assert (await web.fetch("GET", '/echo/7?key=k&price=0.10&tags=["a"]')).json == "k 7 0.10 ['a']"
         assert places(await web.fetch("GET", "/echo/7?price=much")) == ["query.price"]
@@ -173,7 +173,11 @@ async def test_the_path_and_the_query_are_converted_and_checked(network, way, nu
 
 @simulated
 async def test_a_client_cannot_send_a_value_of_the_path_again_nor_a_body_that_would_be_ignored(network, way):
-    routers = *tab_routes(), asgi.route("GET /echo/{number}", echo), asgi.route("POST /notes/{topic}", note)
+    routers = (
+        *tab_routes(),
+        asgi.route("GET /echo/{number}", echo, any_key=True),
+        asgi.route("POST /notes/{topic}", note, any_key=True),
+    )
     async with served(network, *routers, dependencies=way) as web:
         assert places(await web.fetch("GET", "/tabs/mine?key=yours")) == ["query.key"]
         assert places(await web.fetch("GET", "/echo/7?number=8")) == ["query.number"]
@@ -186,7 +190,7 @@ async def test_a_client_cannot_send_a_value_of_the_path_again_nor_a_body_that_wo
 
 @simulated
 async def test_a_key_in_the_path_is_utf8_and_has_slashes_only_if_the_path_says_so(network, way):
-    async with served(network, asgi.route("GET /of/{key:path}", whose), dependencies=way) as web:
+    async with served(network, asgi.route("GET /of/{key:path}", whose, any_key=True), dependencies=way) as web:
         assert (await web.fetch("GET", "/of/a/b?guest=ada")).json == "a/b ada"
         assert (await web.fetch("GET", "/of/%EF%BF%BD?guest=ada")).json == "\ufffd ada"
         assert places(await web.fetch("GET", "/of/%FF?guest=ada")) == ["path.key"]
@@ -206,7 +210,7 @@ async def test_an_idempotency_key_covers_the_arguments_in_the_url(network, way):
 @pytest.mark.parametrize(("of_program", "most"), [(1000, 1000), (2_000_000, 1024 * 1024), (None, 1024 * 1024)])
 @simulated
 async def test_the_smaller_limit_of_a_body_holds_and_is_named_in_json(network, of_program, most):
-    routers = asgi.route("POST /notes/{topic}", note), asgi.routes(note)
+    routers = asgi.route("POST /notes/{topic}", note, any_key=True), asgi.routes(note, any_key=True)
     async with served(network, *routers, max_body_size=of_program) as web:
         for url, fields in ("/notes/a", {}), ("/tabs/note", {"topic": "a"}):
             assert (await web.post(url, fields | {"text": "x" * 900})).status == 200
@@ -217,7 +221,9 @@ async def test_the_smaller_limit_of_a_body_holds_and_is_named_in_json(network, o
 
 @simulated
 async def test_a_get_from_another_site_needs_its_origin(network, way):
-    async with served(network, asgi.route("GET /{key}", show, origins=["https://a.example"]), dependencies=way) as web:
+    async with served(
+        network, asgi.route("GET /{key}", show, origins=["https://a.example"], any_key=True), dependencies=way
+    ) as web:
         for origin, status in ("https://a.example", 200), ("https://b.example", 403), ("", 403):
             assert (await web.fetch("GET", "/t", sec_fetch_site="cross-site", origin=origin)).status == status
         assert (await web.fetch("GET", "/t", sec_fetch_site="none")).status == 200
@@ -249,8 +255,11 @@ async def test_a_dependency_overrides_the_status_and_sees_no_failure_in_it(netwo
 
 @simulated
 async def test_an_event_stream_and_a_websocket_take_a_path(network):
-    routers = asgi.route("GET /{key}/count/{last}", count), asgi.route("GET /{key}/times/{factor:int}", times)
-    async with served(network, *routers, asgi.route("GET /count", count)) as web:
+    routers = (
+        asgi.route("GET /{key}/count/{last}", count, any_key=True),
+        asgi.route("GET /{key}/times/{factor:int}", times, any_key=True),
+    )
+    async with served(network, *routers, asgi.route("GET /count", count, any_key=True)) as web:
         events = (await web.fetch("GET", "/k/count/4?step=2")).events
         assert [event.data for event in events] == ["k 0", "k 2", "k 4", None]
         assert places(await web.fetch("GET", "/k/count/4?key=other")) == ["query.key"]
@@ -311,7 +320,7 @@ async def guest_of_header(checked: Annotated[str, Header(alias="guest")]) -> Non
 async def test_a_path_that_only_seems_to_decide_stops_the_start(
     network, prefix, operation, handler, given, guard, words
 ):
-    chosen = asgi.route(operation, handler, given=given)
+    chosen = asgi.route(operation, handler, given=given, any_key="key" not in given)
     with pytest.raises(ProgramFailed, match=words):
         async with served(network, chosen, prefix=prefix, dependencies=[Depends(guard)] if guard else []):
             pass
@@ -319,16 +328,21 @@ async def test_a_path_that_only_seems_to_decide_stops_the_start(
 
 @simulated
 async def test_a_guard_may_check_the_key_or_an_argument_of_the_path(network):
-    chosen = asgi.route("GET /orgs/{org}/tabs/{key}", show)
+    chosen = asgi.route("GET /orgs/{org}/tabs/{key}", show, any_key=True)
     async with served(network, chosen, dependencies=[Depends(key_in_org)]) as web:
         assert (await web.fetch("GET", "/orgs/acme/tabs/t")).status == 200
-    async with served(network, asgi.route("GET /{guest}", whose), dependencies=[Depends(checked_guest)]) as web:
+    async with served(
+        network, asgi.route("GET /{guest}", whose, any_key=True), dependencies=[Depends(checked_guest)]
+    ) as web:
         assert (await web.fetch("GET", "/ada", cookie="session=ada")).json == "None ada"
 
 
 @simulated
 async def test_a_route_cannot_hide_a_guarded_one_whose_parameter_has_another_name(network):
-    routers = asgi.route("GET /{key}", whose), asgi.route("GET /{guest}", whose, given={"guest": checked_guest})
+    routers = (
+        asgi.route("GET /{key}", whose, any_key=True),
+        asgi.route("GET /{guest}", whose, given={"guest": checked_guest}, any_key=True),
+    )
     with pytest.raises(ProgramFailed, match="two routes"):
         async with served(network, *routers):
             pass
@@ -337,7 +351,7 @@ async def test_a_route_cannot_hide_a_guarded_one_whose_parameter_has_another_nam
 @pytest.mark.parametrize("wide", ["{key}", "{key:path}"])
 @simulated
 async def test_a_parameter_cannot_take_the_path_of_a_later_route_whose_key_the_server_decides(network, wide):
-    anyones = asgi.route(f"POST /tabs/{wide}/drinks", add)
+    anyones = asgi.route(f"POST /tabs/{wide}/drinks", add, any_key=True)
     own = asgi.route("POST /tabs/mine/drinks", add, given={"key": signed_in})
     with pytest.raises(ProgramFailed, match="include the narrower one first"):  # all users would share the key "mine"
         async with served(network, anyones, own):
@@ -352,8 +366,8 @@ async def test_a_parameter_cannot_take_the_path_of_a_later_route_whose_key_the_s
 @simulated
 async def test_a_guarded_route_may_take_the_paths_that_an_earlier_one_leaves(network):
     routers = (
-        asgi.route("GET /tabs/{key:int}", show),
-        asgi.route("GET /tabs/{guest}", whose, given={"guest": checked_guest}),
+        asgi.route("GET /tabs/{key:int}", show, any_key=True),
+        asgi.route("GET /tabs/{guest}", whose, given={"guest": checked_guest}, any_key=True),
         asgi.route("GET /tabs/{guest:path}", whose, given={"guest": checked_guest, "key": signed_in}),
     )
     async with served(network, *routers) as web:
@@ -382,7 +396,11 @@ def test_the_document_has_each_parameter_once_and_in_its_place():
         pass
 
     web = FastAPI()
-    for each in *tab_routes(), asgi.route("GET /echo/{number}", echo), asgi.route("GET /{key}/count/{last}", count):
+    for each in (
+        *tab_routes(),
+        asgi.route("GET /echo/{number}", echo, any_key=True),
+        asgi.route("GET /{key}/count/{last}", count, any_key=True),
+    ):
         web.include_router(each, dependencies=[Depends(logged)])
     paths = web.openapi()["paths"]
 

@@ -204,7 +204,8 @@ def test_a_serializer_that_is_imported_or_behind_an_excluded_field_or_of_an_inpu
     assert answers([own.app], contract_of(own, own).api) == [{"number": "*"}]
     put = "@app.on('put')\nasync def put(request: Request, card: Card) -> User: ..."
     asgi.routes(
-        contract_of(program(SERIALIZERS["method"], "class User(BaseModel): card: Card = Field(exclude=True)", put)).api
+        contract_of(program(SERIALIZERS["method"], "class User(BaseModel): card: Card = Field(exclude=True)", put)).api,
+        any_key=True,
     )
 
 

@@ -213,7 +213,7 @@ async def test_a_handler_gets_an_exact_argument_once_for_its_name():
     box, received = Box(UUID(int=1), [Part("bolt", Size.SMALL, Decimal("1.50"), 0.5, b"1", ["new"], at=TIMES[2])]), []
     body = {"box": json.loads(JsonType(Box).write(box))}
     web = FastAPI(lifespan=asgi.lifespan(app, listen="127.0.0.1:0", expect=1))
-    web.include_router(asgi.routes(put))
+    web.include_router(asgi.routes(put, any_key=True))
     async with running_program(web) as program:
         answers = [await program.post("/s/put?key=k", body, idempotency_key="a") for _ in range(2)]
         answers.append(await program.post("/s/put?key=k", body))

@@ -102,7 +102,7 @@ async def serving(cluster, web, *services):
 
 def routes_of(*offered, dependencies=()):
     web = FastAPI()
-    web.include_router(asgi.routes(*offered), dependencies=dependencies)
+    web.include_router(asgi.routes(*offered, any_key=True), dependencies=dependencies)
     return web
 
 

@@ -92,7 +92,7 @@ def make_service(*, middleware=False):
 async def served(service, **settings):
     program = FastAPI(lifespan=asgi.lifespan(service, **settings or {"listen": "127.0.0.1:0", "expect": 1}))
     given = {"user": lambda: "ada"}
-    program.include_router(asgi.routes(service, given=given), dependencies=[Depends(given["user"])])
+    program.include_router(asgi.routes(service, given=given, any_key=True), dependencies=[Depends(given["user"])])
     async with running_program(program) as web:
         yield web
 
@@ -162,7 +162,7 @@ async def test_a_result_that_the_route_cannot_read_counts_as_a_fault(weigh, seco
     async def points(request: Request, value: list[Point]) -> int: ...
 
     program = FastAPI(lifespan=asgi.lifespan(make_service(), listen="127.0.0.1:0", expect=1, instruments=[metrics]))
-    program.include_router(asgi.routes(contract))
+    program.include_router(asgi.routes(contract, any_key=True))
     async with running_program(program) as web:
         assert (await web.post("/shop/points", {"value": POINTS})).status == 500
     assert b'errors_total{code="InvalidResult",kind="fault",service="shop",side="client"} 1.0' in metrics.text()

@@ -122,7 +122,7 @@ async def test_no_key_of_a_stream_passes_a_guard_that_sees_only_the_last_one(net
             raise HTTPException(403)
 
     program = FastAPI(lifespan=asgi.lifespan(notes, cluster="test", network=network.at("a"), host=network.host("a")))
-    program.include_router(asgi.routes(notes), prefix="/api", dependencies=[Depends(may_read)])
+    program.include_router(asgi.routes(notes, any_key=True), prefix="/api", dependencies=[Depends(may_read)])
     async with running_program(program) as web:
         assert (await web.fetch("GET", "/api/notes/watch?key=secret&key=public")).status == 422
         async with web.connect("GET", "/api/notes/watch?key=public") as stream:
@@ -139,7 +139,9 @@ async def test_a_dependency_that_takes_all_keys_does_not_let_them_pass_a_guard_o
         pass
 
     program = FastAPI(lifespan=asgi.lifespan(notes, cluster="test", network=network.at("a"), host=network.host("a")))
-    program.include_router(asgi.routes(notes), prefix="/api", dependencies=[Depends(may_read), Depends(count_keys)])
+    program.include_router(
+        asgi.routes(notes, any_key=True), prefix="/api", dependencies=[Depends(may_read), Depends(count_keys)]
+    )
     async with running_program(program) as web:
         with anyio.fail_after(5):  # a stream that is served never ends
             assert (await web.fetch("GET", "/api/notes/watch?key=secret&key=public")).status == 422
@@ -241,7 +243,7 @@ async def test_a_record_that_is_too_large_is_a_413(network):
 
     settings = {"cluster": "test", "network": network.at("a"), "host": network.host("a")}
     program = FastAPI(lifespan=asgi.lifespan(diary, storage=SimulatedDatabase(0).connect("a"), **settings))
-    program.include_router(asgi.routes(diary))
+    program.include_router(asgi.routes(diary, any_key=True))
     async with running_program(program) as web:
         found = (await web.post("/diary/write?key=k", {"text": "x" * 600_000})).json
         assert (found["status"], found["maybe_executed"], "a record of" in found["detail"]) == (413, False, True)

@@ -84,7 +84,7 @@ def test_a_marked_parameter_is_refused_with_the_remedy(function, is_of_contract)
     handler = app.on("report", idempotent=True)(function)
     if is_of_contract:
         handler = imported(contract_source(app)).report
-    asgi.routes(handler, given={"me": signed_in})
+    asgi.routes(handler, given={"me": signed_in}, any_key=True)
     with pytest.raises(ConfigError, match=r"given=\{'me'"):
         asgi.routes(handler)
     for operation in "GET /report", "GET /report/{me}":
@@ -121,9 +121,9 @@ async def test_the_node_refuses_a_client_the_parameter_whose_mark_an_old_contrac
     app.on("paged")(paged)
     old = imported(contract_source(app).replace(FOR_WEB_SERVER, "no mark"))
     web = FastAPI(lifespan=asgi.lifespan(app, cluster="test", network=network.at("a"), host=network.host("a")))
-    web.include_router(asgi.route("GET /open", old.report))
-    web.include_router(asgi.route("GET /mended", old.report, given={"me": signed_in}))
-    web.include_router(asgi.routes(old.paged))
+    web.include_router(asgi.route("GET /open", old.report, any_key=True))
+    web.include_router(asgi.route("GET /mended", old.report, given={"me": signed_in}, any_key=True))
+    web.include_router(asgi.routes(old.paged, any_key=True))
     async with running_program(web) as running:
         refusal = await running.fetch("GET", "/open?me=ada")
         assert b"given=" in refusal.body

@@ -52,13 +52,13 @@ async def test_a_route_that_given_does_not_guard_is_refused_and_each_remedy_work
     @(own := Service("own")).on("greet")
     async def greet(request: Request, name: str) -> None: ...
 
-    routes = asgi.routes(handler, greet, given={"name": signed_in})
+    routes = asgi.routes(handler, greet, given={"name": signed_in}, any_key=True)
     refused, guarded, public = FastAPI(), FastAPI(), FastAPI()
     refused.include_router(routes, prefix="/closed", dependencies=GUARD)
     refused.include_router(routes, prefix="/open", dependencies=[Depends(reads_nothing)])
     guarded.include_router(routes, dependencies=GUARD)
     public.include_router(asgi.routes(own, given={"name": signed_in}))
-    public.include_router(asgi.routes(handler))
+    public.include_router(asgi.routes(handler, any_key=True))
     assert (refusal := await refusal_of(refused)).startswith(f"/open{path}")
     assert "dependencies=" in refusal
     assert "without given" in refusal
@@ -98,7 +98,7 @@ async def test_a_router_that_is_included_in_the_generated_one_keeps_its_lifespan
 async def test_a_mounted_program_is_refused_at_the_start_of_the_outer_one(cluster, way):
     (one,) = await cluster.start(1)
     web, inner, router = FastAPI(lifespan=lambda program: publish(program, one.node)), FastAPI(), APIRouter()
-    inner.include_router(asgi.routes(room, given={"name": signed_in}))
+    inner.include_router(asgi.routes(room, given={"name": signed_in}, any_key=True))
     (router if way == "router" else web).mount("/api", GZipMiddleware(inner) if way == "middleware" else inner)
     web.include_router(router)
     assert (await refusal_of(web)).startswith("/room/people")
@@ -106,7 +106,7 @@ async def test_a_mounted_program_is_refused_at_the_start_of_the_outer_one(cluste
 
 async def test_without_a_start_each_request_is_refused():
     web = FastAPI()
-    web.include_router(asgi.routes(room, given={"name": signed_in}))
+    web.include_router(asgi.routes(room, given={"name": signed_in}, any_key=True))
     for _ in range(2):
         with pytest.raises(ConfigError, match="no dependency for name"):
             await RunningProgram(web, {}).post("/room/people", {"place": "lobby"})
@@ -118,7 +118,9 @@ async def test_without_a_start_each_request_is_refused():
 async def test_routes_that_are_guarded_or_have_no_sign_in_start(given, of_program, of_router):
     web, outer = FastAPI(dependencies=of_program), APIRouter(dependencies=of_router)
     offered = prices if given == "key" else room
-    outer.include_router(asgi.routes(offered, talk, given=dict.fromkeys(given.split(), signed_in)))
+    outer.include_router(
+        asgi.routes(offered, talk, given=dict.fromkeys(given.split(), signed_in), any_key=given != "key")
+    )
     web.include_router(outer)
     assert not await refusal_of(web)
 
@@ -227,7 +229,7 @@ async def user_of_guard(
 )
 async def test_a_login_guards_a_route_only_if_that_very_function_runs_for_it(given, guard, starts):
     web = FastAPI()
-    web.include_router(asgi.routes(room, given=given), dependencies=[Depends(guard)])
+    web.include_router(asgi.routes(room, given=given, any_key=True), dependencies=[Depends(guard)])
     assert (not await refusal_of(web)) == starts
 
 
@@ -319,7 +321,7 @@ async def key_in_org(key: str, org: Annotated[str, Depends(member_of)]) -> str:
 )
 async def test_a_checked_path_that_confines_no_key_is_refused(offered, given, guard, starts):
     web = FastAPI()
-    web.include_router(asgi.routes(offered, given=given), prefix="/{org}", dependencies=[Depends(guard)])
+    web.include_router(asgi.routes(offered, given=given, any_key=True), prefix="/{org}", dependencies=[Depends(guard)])
     refusal = await refusal_of(web)
     assert (not refusal, "given={'key'" in refusal) == (starts, not starts)
 
@@ -339,7 +341,7 @@ async def test_a_given_key_is_refused_for_a_recipe_that_would_ignore_it(recipe):
         asgi.routes(prices, recipe, given={"key": signed_in})
     web = FastAPI()
     web.include_router(asgi.routes(prices, given={"key": signed_in}))
-    web.include_router(asgi.routes(recipe), dependencies=GUARD)
+    web.include_router(asgi.routes(recipe, any_key=True), dependencies=GUARD)
     assert not await refusal_of(web)
 
 
@@ -354,7 +356,7 @@ def test_a_whole_service_that_sends_calls_has_to_mark_its_receivers():
     async def credit(request: Request) -> None: ...
 
     def paths(offered):
-        return {route.path for route in asgi.routes(offered).routes} - {"/live.js"}
+        return {route.path for route in asgi.routes(offered, any_key=True).routes} - {"/live.js"}
 
     with pytest.raises(ConfigError, match=r"receivers of own\.send: write @app\.internal .* or list"):
         asgi.routes(wallets)
@@ -380,7 +382,7 @@ async def test_a_route_may_hide_only_one_that_has_no_further_dependency(handler,
 @pytest.mark.parametrize("name", ["tenant", "key"])
 @pytest.mark.parametrize("is_first", [False, True])
 async def test_a_route_may_not_let_the_client_choose_what_a_hidden_route_gives(name, is_first):
-    routers = [asgi.routes(file), asgi.routes(file, given={name: signed_in})]
+    routers = [asgi.routes(file, any_key=True), asgi.routes(file, given={name: signed_in}, any_key=name != "key")]
     web = FastAPI()
     for router in reversed(routers) if is_first else routers:
         web.include_router(router, dependencies=GUARD)
@@ -393,7 +395,7 @@ async def test_a_route_of_the_program_may_replace_a_generated_one_with_its_depen
     web = FastAPI()
     web.post("/notes/file", dependencies=of_own)(reads_nothing)
     web.post("/notes/file", dependencies=[Depends(reads_nothing)])(reads_nothing)  # two of its own are not compared
-    web.include_router(asgi.routes(file, given={"tenant": signed_in}))
+    web.include_router(asgi.routes(file, given={"tenant": signed_in}, any_key=True))
     refusal = await refusal_of(web)
     assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
 
@@ -402,7 +404,7 @@ async def test_a_route_of_the_program_may_replace_a_generated_one_with_its_depen
 async def test_a_route_with_several_methods_hides_a_generated_one_that_has_any_of_them(methods, starts):
     web = FastAPI()
     web.add_api_route("/notes/file", reads_nothing, methods=methods)
-    web.include_router(asgi.routes(file), dependencies=GUARD)
+    web.include_router(asgi.routes(file, any_key=True), dependencies=GUARD)
     refusal = await refusal_of(web)
     assert (not refusal, "add these to the first" in refusal) == (starts, not starts)
 
@@ -439,7 +441,7 @@ async def checks_the_socket(socket: WebSocket) -> None:
 async def test_a_route_of_the_program_may_replace_a_generated_one_with_a_check_of_its_own(own):
     web = FastAPI()
     web.post("/notes/file")(own)
-    web.include_router(asgi.routes(file), dependencies=GUARD)
+    web.include_router(asgi.routes(file, any_key=True), dependencies=GUARD)
     assert bool(await refusal_of(web)) == (own is has_no_check)
 
 
@@ -448,7 +450,7 @@ async def test_a_route_of_the_program_that_takes_the_request_or_the_socket_may_c
     web = FastAPI()
     (web.router.add_route if is_plain else web.add_api_route)("/notes/file", checks_the_request, methods=["POST"])
     (web.router.add_websocket_route if is_plain else web.add_api_websocket_route)("/app/talk", checks_the_socket)
-    web.include_router(asgi.routes(file, talk), dependencies=GUARD)
+    web.include_router(asgi.routes(file, talk, any_key=True), dependencies=GUARD)
     async with running_program(web) as program:
         assert (await program.post("/notes/file")).status == 401
 
@@ -561,6 +563,6 @@ async def test_the_script_is_served_behind_a_dependency_that_guards_all_other_ro
 @pytest.mark.parametrize(("service", "may_pause"), [(room, "false"), (prices, "true")])
 async def test_a_hidden_tab_gives_up_a_stream_that_only_reads_and_keeps_its_presence(service, may_pause):
     web = FastAPI()
-    web.include_router(asgi.routes(service))
+    web.include_router(asgi.routes(service, any_key=True))
     script = (await RunningProgram(web, {}).fetch("GET", "/live.js")).body.decode()
     assert re.search(r'GENERATED = {"\d+": (\w+)}', script)[1] == may_pause

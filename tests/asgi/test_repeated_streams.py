@@ -92,7 +92,7 @@ async def poll(request: Request) -> AsyncIterator[str]:
 
 
 web = FastAPI()
-web.include_router(asgi.routes(app))
+web.include_router(asgi.routes(app, any_key=True))
 
 
 class Page:
@@ -197,7 +197,7 @@ def test_a_call_without_a_key_runs_once_and_the_log_names_the_remedy(seed, caplo
 
     async def read():
         site = FastAPI()
-        site.include_router(asgi.routes(ticks))
+        site.include_router(asgi.routes(ticks, any_key=True))
         async with open_sim_cluster() as cluster:
             [one] = await cluster.start(1, feeds)
             async with publish(None, one.node) as state, trio.open_nursery() as nursery:

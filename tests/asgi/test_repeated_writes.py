@@ -59,7 +59,7 @@ async def names_of(cluster, hint, *users, parameter="user"):
     async def signed_in():
         return left.pop(0)
 
-    web.include_router(asgi.routes(app, given={"user": signed_in} if hint else None))
+    web.include_router(asgi.routes(app, given={"user": signed_in} if hint else None, any_key=True))
     (one,) = await cluster.start(1, app)
     async with publish(None, one.node) as state:
         url = "/shop/name" if parameter == "user" else "/shop/all"
@@ -141,8 +141,8 @@ class Till:
         async def signed_in(x_user: Annotated[str, Header()]) -> str:
             return x_user
 
-        self.web.include_router(asgi.routes(add, given={"user": signed_in}), prefix="/given")
-        self.web.include_router(asgi.routes(add), prefix="/open")
+        self.web.include_router(asgi.routes(add, given={"user": signed_in}, any_key=True), prefix="/given")
+        self.web.include_router(asgi.routes(add, any_key=True), prefix="/open")
 
     async def add(self, prefix, name, coins, user="ada"):
         """Return the sum, or the status of a refusal."""
@@ -210,7 +210,7 @@ async def test_the_places_of_a_busy_key_take_no_room_from_its_headers(cluster, m
 @pytest.mark.parametrize("durable", [False, True])
 async def test_a_topic_refuses_a_header_that_has_published_another_payload(cluster, monkeypatch, durable, first_server):
     news, web = Topics("news", str, keep=10, levels=1, durable=durable), FastAPI()
-    web.include_router(asgi.routes(news))
+    web.include_router(asgi.routes(news, any_key=True))
     front, _ = await cluster.start(2, news)
     await cluster.settled()
     web.state.swimring = front.node

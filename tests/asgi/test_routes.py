@@ -396,7 +396,7 @@ async def test_dependencies_of_the_including_router_guard_all_routes_and_may_rea
             raise HTTPException(401)
 
     program = FastAPI(lifespan=asgi.lifespan(shop, network=network.at("a"), host=network.host("a")))
-    program.include_router(asgi.routes(shop), dependencies=[Depends(guard)])
+    program.include_router(asgi.routes(shop, any_key=True), dependencies=[Depends(guard)])
     async with running_program(program) as web:
         assert (await web.post("/shop/echo?token=bad")).status == 401
         assert (await web.fetch("GET", "/shop/ticks?token=bad")).status == 401

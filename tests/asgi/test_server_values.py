@@ -134,8 +134,8 @@ def service_with(hint, value):
 
     app.on("result_post")(inner_result)
     web = FastAPI()
-    web.include_router(asgi.routes(app, given={"user": user}), dependencies=[Depends(user)])
-    web.include_router(asgi.routes(inner_result), prefix="/guarded", dependencies=[Depends(calling)])
+    web.include_router(asgi.routes(app, given={"user": user}, any_key=True), dependencies=[Depends(user)])
+    web.include_router(asgi.routes(inner_result, any_key=True), prefix="/guarded", dependencies=[Depends(calling)])
     return app, web, places
 
 
@@ -234,7 +234,7 @@ async def test_no_run_shows_the_value_of_a_step(cluster, way):
         await run.call(inner, "other", value)
 
     web = FastAPI()
-    web.include_router(asgi.routes(orders))
+    web.include_router(asgi.routes(orders, any_key=True))
     (one,) = await cluster.start(1, orders)
     admin = AdminRoutes()
     admin.attach(one.node)

@@ -193,7 +193,7 @@ async def test_a_user_does_not_see_the_text_of_an_undeclared_error(cluster):
 
 
 async def test_without_given_every_client_reaches_every_run(cluster):
-    async with serving(cluster) as (_, web):
+    async with serving(cluster, any_key=True) as (_, web):
         await web.post("/orders/report?key=r1")
         assert (await web.post("/orders/report.result?key=r1")).json == 7
 

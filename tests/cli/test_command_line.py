@@ -435,7 +435,7 @@ def test_a_check_finds_a_route_without_its_sign_in(run, tmp_path, request, guard
         "from fastapi import Depends, FastAPI\nfrom swimring import asgi\nfrom swimring.recipes import Presence\n"
         "app, web = Presence('room', str), FastAPI()\n"
         "def signed_in(): ...\n"
-        f"web.include_router(asgi.routes(app, given={{'name': signed_in}}), dependencies={guards})\n"
+        f"web.include_router(asgi.routes(app, given={{'name': signed_in}}, any_key=True), dependencies={guards})\n"
     )
     status, _, err = run("config", "check", f"{program}:app", "--http", "8000", "--web", f"{program}:web")
     assert (status, "/room/people" in err) == (expected, expected == 2)

@@ -11,6 +11,7 @@ from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment, started
 
 TILL = """
+from inspect import signature
 from typing import Annotated
 
 from fastapi import FastAPI, Header
@@ -28,8 +29,9 @@ async def add(request: Request, coins: int, user: str) -> int:
 async def signed_in(x_user: Annotated[str, Header()]) -> str:
     return x_user
 
+any_key = {"any_key": True} if "any_key" in signature(asgi.routes).parameters else {}  # 0.18 lacks it
 web = FastAPI(lifespan=asgi.lifespan(app))
-web.include_router(asgi.routes(add, given={"user": signed_in}))
+web.include_router(asgi.routes(add, given={"user": signed_in}, **any_key))
 """
 
 

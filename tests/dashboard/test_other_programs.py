@@ -116,7 +116,7 @@ async def signed_in(session: Annotated[str, Cookie()] = "") -> str:
 web, pages = FastAPI(separate_input_output_schemas=False), ["http://localhost:8600"]
 everything = {"allow_methods": ["*"], "allow_headers": ["*"], "allow_credentials": True}
 web.add_middleware(CORSMiddleware, allow_origins=pages, **everything)
-web.include_router(asgi.routes(shop, given={"user": signed_in}), dependencies=[Depends(signed_in)])
+web.include_router(asgi.routes(shop, given={"user": signed_in}, any_key=True), dependencies=[Depends(signed_in)])
 web.include_router(asgi.routes(prices, given={"key": signed_in}, origins=pages), prefix="/mine")
 web.get("/", response_class=HTMLResponse, include_in_schema=False)(lambda: "<title>Page</title>")
 """

@@ -51,7 +51,7 @@ async def named(page: str, idempotency_key: Annotated[str, Header()], mesh: Anno
         os._exit(1)
     return number
 
-web.include_router(asgi.routes(watch, wallets.pay, wallets.show))
+web.include_router(asgi.routes(watch, wallets.pay, wallets.show, any_key=True))
 """
 VIEWS = """
 import json

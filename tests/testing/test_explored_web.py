@@ -64,7 +64,7 @@ async def score(request: Request) -> int:
 
 def web_with(*handlers):
     web = FastAPI(lifespan=asgi.lifespan(rooms))
-    web.include_router(asgi.routes(*handlers))
+    web.include_router(asgi.routes(*handlers, any_key=True))
     return web
 
 

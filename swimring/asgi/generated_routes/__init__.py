@@ -1,7 +1,7 @@
 """The FastAPI routes that `swimring.asgi.routes` and `route` make of handlers. They work under any ASGI server.
 
-    web.include_router(swimring.asgi.routes(app))
-    web.include_router(swimring.asgi.route("GET /tabs/{key}", show))
+    web.include_router(swimring.asgi.routes(app, given={"key": signed_in}))
+    web.include_router(swimring.asgi.route("GET /tabs/{key}", show, given={"key": own_tab}))
 
 The two differ only in their `Operation`: the method, the path and the status.
 `./router.py` chooses the kind of route by the handler's signature:

@@ -83,5 +83,5 @@ async def test_a_page_has_to_send_the_unit_of_the_node_that_answers(cluster, ent
     [one] = await cluster.start(1)
     await cluster.settled()
     web.state.swimring = one.node
-    web.include_router(asgi.routes(programs[entrance]))
+    web.include_router(asgi.routes(programs[entrance], any_key=True))
     assert (await RunningProgram(web, {}).post("/orders/place", {"order": {"price": 500}})).json == cents

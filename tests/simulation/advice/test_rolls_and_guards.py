@@ -33,7 +33,7 @@ def deploy(servers, **changes):
 def site_of(node, *handlers, **given):
     web = FastAPI()
     web.state.swimring = node
-    web.include_router(asgi.routes(*handlers, given=given))
+    web.include_router(asgi.routes(*handlers, given=given, any_key="key" not in given))
     return RunningProgram(web, {})
 
 

@@ -23,7 +23,9 @@ async def serve(cluster, service, **given):
     [one] = await cluster.start(1, service)
     web = FastAPI()
     web.state.swimring = one.node
-    web.include_router(asgi.routes(service, given=given), dependencies=[*map(Depends, given.values())])
+    web.include_router(
+        asgi.routes(service, given=given, any_key="key" not in given), dependencies=[*map(Depends, given.values())]
+    )
     return one.node, RunningProgram(web, {})
 
 
@@ -82,5 +84,5 @@ async def test_only_generated_routes_refuse_other_sites(cluster, url, status):
     visits = program_of("howto/run-in-a-web-server.md", "# web.py")
     [one] = await cluster.start(1, visits.app)
     visits.web.state.swimring = one.node
-    visits.web.include_router(asgi.routes(visits.count), prefix="/api")
+    visits.web.include_router(asgi.routes(visits.count, any_key=True), prefix="/api")
     assert (await RunningProgram(visits.web, {}).post(url, sec_fetch_site="cross-site")).status == status

@@ -16,6 +16,7 @@ KEYS = [f"k{number}" for number in range(20)]
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
     monkeypatch.setattr(clean_up, "PURGE_DELAY", 10.0)
+    monkeypatch.setattr("swimring.ownership.durable.expiry_watermarks.RECEIPT_LASTS", 10.0)
     monkeypatch.setattr(clean_up, "PURGE_INTERVAL", 30.0)
     monkeypatch.setattr(clean_up, "SWEEP_INTERVAL", 10.0)
 

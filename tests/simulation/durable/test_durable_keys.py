@@ -283,6 +283,7 @@ def test_a_lease_that_had_a_row_does_not_bring_it_back(planted, monkeypatch):
 def test_rows_of_deleted_and_expired_keys_are_purged_eight_days_later(monkeypatch):
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node
+        await trio.sleep(70)  # until the watermark is stored: without one, each start delays the purge
         for key in ("deleted", "expired", "reminded"):
             await node.call(counters.add, key)
         await node.call(counters.delete, "deleted")

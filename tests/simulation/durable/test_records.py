@@ -335,6 +335,7 @@ def test_a_deletion_whose_caller_has_left_does_not_leave_the_state_without_its_r
 @pytest.mark.parametrize("is_opened", [True, False], ids=["opened again", "purged"])
 def test_the_records_of_an_expired_key_end_with_it(is_opened, monkeypatch):
     monkeypatch.setattr(clean_up, "PURGE_DELAY", 10.0)
+    monkeypatch.setattr("swimring.ownership.durable.expiry_watermarks.RECEIPT_LASTS", 10.0)
     monkeypatch.setattr(clean_up, "PURGE_INTERVAL", 200.0)
 
     async def scenario(cluster, chats, node):

@@ -92,7 +92,7 @@ class Shop:
         self.owners = await cluster.start(2, self.app, self.stock)
         front = Service("front")
         web = FastAPI(lifespan=asgi.lifespan(front))
-        web.include_router(asgi.routes(*self.handlers.values()))
+        web.include_router(asgi.routes(*self.handlers.values(), any_key=True))
         (self.front,) = await cluster.start(1, front, web=web)
         await cluster.settled()
         return self

@@ -55,7 +55,7 @@ async def test_a_page_gets_its_position_before_the_first_record(cluster):
     (machine,) = await cluster.start(1, app)
     web = FastAPI()
     web.state.swimring = machine.node
-    web.include_router(asgi.routes(tail))
+    web.include_router(asgi.routes(tail, any_key=True))
     site = RunningProgram(web, {})
     await machine.node.call(note, "nightly", "old")
     async with site.connect("GET", "/builds/tail?key=nightly") as page:

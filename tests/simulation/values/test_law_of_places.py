@@ -155,7 +155,7 @@ async def travel(trips):
         trip.declare(f"trip{number}", calls, flows, go_on)
     keepers = {"state": keeper("state", trips, durable=True), "replica": keeper("replica", trips, replicas=1)}
     web = FastAPI(lifespan=asgi.lifespan(calls))
-    web.include_router(asgi.routes(*(handler for trip in trips for handler in (trip.take, trip.give))))
+    web.include_router(asgi.routes(*(handler for trip in trips for handler in (trip.take, trip.give)), any_key=True))
     async with open_sim_cluster() as cluster:
         [caller] = await cluster.start(1)
         servers = await cluster.start(2, calls, flows, *(app for app, _put, _judge in keepers.values()), web=web)

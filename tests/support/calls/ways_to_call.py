@@ -155,7 +155,7 @@ class Web:
 @asynccontextmanager
 async def _node_with_routes(bound, offered, settings):
     program = FastAPI()
-    program.include_router(asgi.routes(*services))
+    program.include_router(asgi.routes(*services, any_key=True))
     async with open_node(*offered, **settings) as node, open_web_server(program, bound, node):
         yield node
 

@@ -1,6 +1,7 @@
 """Event streams without options: two live pages, and a question that counts."""
 
 from collections.abc import AsyncIterator
+from inspect import signature
 
 import trio
 from fastapi import FastAPI
@@ -50,5 +51,6 @@ async def ask(request: Request) -> AsyncIterator[int]:
     await trio.sleep_forever()
 
 
+any_key = {"any_key": True} if "any_key" in signature(asgi.routes).parameters else {}  # 0.18 lacks it
 web = FastAPI(lifespan=asgi.lifespan(app))
-web.include_router(asgi.routes(app), prefix="/api")
+web.include_router(asgi.routes(app, **any_key), prefix="/api")

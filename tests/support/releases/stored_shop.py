@@ -570,7 +570,8 @@ if RELEASE >= 17:
     async def post_entry(node, item):
         """Enter an item as a page does, with the same ``Idempotency-Key`` each time; return the answer or status."""
         web = fastapi.FastAPI()
-        web.include_router(asgi.routes(enter))
+        any_key = {"any_key": True} if "any_key" in signature(asgi.routes).parameters else {}  # 0.18 lacks it
+        web.include_router(asgi.routes(enter, **any_key))
         web.state.swimring = node
         async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://shop") as client:
             answer = await client.post("/till/enter?key=web", json={"item": item}, headers={"Idempotency-Key": "1"})

@@ -1,5 +1,6 @@
 """The upgrade steps that programs of the previous release's manual and examples need. docs/changes.md has each."""
 
+import ast
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,7 +23,20 @@ def say_once_in_consumers(source):
     return re.sub(r"(@[\w.]+\.consume\()(?!.*once=)", r"\1once=False, ", source)
 
 
+def say_any_key(source):
+    """Add ``any_key=True`` to each route whose key is not given."""
+    lines = source.encode().splitlines(keepends=True)
+    calls = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)]
+    for call in calls:
+        if ast.unparse(call.func) in {"asgi.route", "asgi.routes"} and "'key':" not in ast.unparse(call):
+            last = [*call.args, *call.keywords][-1]
+            line, end = lines[last.end_lineno - 1], last.end_col_offset
+            lines[last.end_lineno - 1] = line[:end] + b", any_key=True" + line[end:]
+    return b"".join(lines).decode()
+
+
 STEPS: list[Step] = [
     Step("a handler that can change its key", say_once_in_handlers),
     Step("say consume(once=False)", say_once_in_consumers),
+    Step("that each client may choose any", say_any_key),
 ]

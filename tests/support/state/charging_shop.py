@@ -35,4 +35,4 @@ async def wait_hanging(request: Request) -> None:
 
 
 web = FastAPI(lifespan=asgi.lifespan(app))
-web.include_router(asgi.routes(buy))
+web.include_router(asgi.routes(buy, any_key=True))

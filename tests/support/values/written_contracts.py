@@ -71,6 +71,7 @@ async def routes_on(node, *, given=None, **services):
     web = FastAPI()
     for prefix, service in services.items():
         guards = [*map(Depends, (given or {}).values())]
-        web.include_router(asgi.routes(service, given=given), prefix=f"/{prefix}", dependencies=guards)
+        routes = asgi.routes(service, given=given, any_key="key" not in (given or {}))
+        web.include_router(routes, prefix=f"/{prefix}", dependencies=guards)
     async with publish(None, node) as state:
         yield RunningProgram(web, state)

@@ -139,8 +139,9 @@ async def signed_in(x_user: Annotated[str, Header(max_length=40, pattern="^[a-z]
 
 def program_of(lifespan, *services, **arguments) -> FastAPI:
     program = FastAPI(lifespan=lifespan, separate_input_output_schemas=False)
-    guards = [Depends(dependency) for dependency in (arguments.get("given") or {}).values()]
-    program.include_router(asgi.routes(*services, **arguments), prefix="/api", dependencies=guards)
+    given = arguments.get("given") or {}
+    routes = asgi.routes(*services, any_key="key" not in given, **arguments)
+    program.include_router(routes, prefix="/api", dependencies=[*map(Depends, given.values())])
     return program
 
 
