@@ -2,22 +2,21 @@
 
 import heapq
 import math
+from typing import Any
 
-from .copies import StateKey
 
-
-class KeyTimes:
+class KeyTimes[Key: tuple[Any, ...]]:
     """Keys in the order of their times."""
 
     def __init__(self) -> None:
-        self._times: dict[StateKey, float] = {}
-        self._heap: list[tuple[float, StateKey]] = []
+        self._times: dict[Key, float] = {}
+        self._heap: list[tuple[float, Key]] = []
         """An entry counts only if its time is the one in `_times`."""
 
     def __len__(self) -> int:
         return len(self._times)
 
-    def time_of(self, state_key: StateKey) -> float:
+    def time_of(self, state_key: Key) -> float:
         """Return the time of a key; infinite if it has none."""
         return self._times.get(state_key, math.inf)
 
@@ -31,7 +30,7 @@ class KeyTimes:
             heapq.heappop(self._heap)
         return math.inf
 
-    def put(self, state_key: StateKey, time: float) -> None:
+    def put(self, state_key: Key, time: float) -> None:
         """Enter a key, or replace its time."""
         self._times[state_key] = time
         heapq.heappush(self._heap, (time, state_key))
@@ -40,11 +39,11 @@ class KeyTimes:
             self._heap = [(time, state_key) for state_key, time in self._times.items()]
             heapq.heapify(self._heap)
 
-    def discard(self, state_key: StateKey) -> None:
+    def discard(self, state_key: Key) -> None:
         """Remove a key, if it has a time."""
         self._times.pop(state_key, None)
 
-    def pop(self) -> StateKey | None:
+    def pop(self) -> Key | None:
         """Remove the key with the earliest time, and return it; None without a key."""
         while self._heap:
             time, state_key = heapq.heappop(self._heap)

@@ -49,8 +49,8 @@ class Senders:
             if state_key is None:
                 with trio.move_on_after(max(0.0, self.schedule.next_time - context.boot_time())):
                     await self._wakeup.wait()
-            elif context.is_owner(state_key):
-                start_clean(context.nursery, self._serve, state_key, name="swimring outbox")
+            elif context.is_owner(state_key[:2]):
+                start_clean(context.nursery, self._serve, state_key[:2], name="swimring outbox")
             else:
                 self.schedule.put_aside(state_key)
             if count % _KEYS_PER_STEP == 0:

@@ -1,0 +1,192 @@
+"""The records of one queue, as its consumer meets them: it reads those behind the cursor, and moves the cursor on.
+
+Handlers of the key may delete a record after it was read. The log of edits shows that, so the backlog follows the log
+from the point of its read, and no record is read twice.
+
+Nothing here writes or commits. An edit joins the next write of the key, which the caller makes.
+"""
+
+import hashlib
+import math
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from swimring._internal.version import PROTOCOL_19
+from swimring.codec import encode_unchecked, noting_drawn
+from swimring.errors import LocalProtocolError
+from swimring.ownership.activation.activation import Activation
+from swimring.ownership.leases.open_records import OpenRecords
+from swimring.state import Point, place_of, read_place, span_of
+from swimring.state.consumers import DONE, SHARES_STAMP_FOR
+from swimring.state.records import combine
+from swimring.state.stamps import UNIQUE_SIZE, Stamp, split_stamp, with_stamp
+
+BATCH_BYTES: Final = 256 * 1024
+"""A read ends with the record that reaches this sum, so a batch fits into a call."""
+
+
+class Waiting(NamedTuple):
+    """A record behind the cursor."""
+
+    id: int
+    stamp: Stamp
+    value: bytes
+    place: bytes
+
+
+class Backlog:
+    """The records of one queue of an open key."""
+
+    def __init__(self, key: Activation, name: str) -> None:
+        """``name`` is that of the records, which have a consumer."""
+        key.open_records()
+        assert key.lease.records is not None
+        self.name: Final = name
+        self.records: Final[OpenRecords] = key.lease.records
+        self.declared: Final = key.owned.record_kinds[name]
+        assert self.declared.consumer is not None
+        self.consumer: Final = self.declared.consumer
+        self._key = key.key
+        self._state_key = key.state_key
+        self._cursor = DONE + name
+        self._read: dict[bytes, Waiting] = {}
+        """By their places, the records of the last read, without those that were deleted since."""
+        self._followed_to: Point | None = None
+        """The point of the log up to which `_read` follows the deletions; None unless the last read has records."""
+        self._last_stamp = 0, -1
+        """When a finished record was last stamped, and the id of the last finished one."""
+
+    @property
+    def done(self) -> int:
+        """The cursor, as the last write has it."""
+        return self.records.log.written.last_ids.get(self._cursor, 0)
+
+    @property
+    def last(self) -> int:
+        """The id of the last record, as the last write has it."""
+        return self.records.log.written.last_ids.get(self.name, 0)
+
+    @property
+    def last_committed(self) -> int:
+        """The id of the last record that would survive a crash."""
+        return self.records.log.committed.last_ids.get(self.name, 0)
+
+    # ---------------------------------------------------------------------------------------------------------- reading
+
+    async def read(self, window: int, *, most: int) -> list[Waiting]:
+        """Return the next records up to the id ``window``. They do not depend on how much one statement returns."""
+        records, name, done = self.records, self.name, self.done
+        self._read, self._followed_to = {}, None
+        records.log.keep_recent()
+        span = span_of(name, after=done, before=window + 1, limit=most)
+        start, size = records.acknowledged, 0
+        while done < window and size < BATCH_BYTES and len(self._read) < most:
+            recent = records.log.start_for(name, span)
+            if recent.life == start.life and recent.lacks(name, span):  # as `read`, without a pass of the event loop
+                items, edge = combine(name, span, (), None, recent, records.acknowledged)
+            else:
+                items, edge = await records.read(name, span, lambda: records.acknowledged)
+            for place, stored in items:
+                if size < BATCH_BYTES:
+                    self._read[place] = self._waiting(place, stored)
+                    size += len(stored)
+            if edge is None or edge >= place_of(name, window):
+                break
+            span = span.behind(edge, limit=most - len(self._read))
+        self._followed_to = start if self._read else None
+        return [*self._read.values()]
+
+    def _waiting(self, place: bytes, stored: bytes) -> Waiting:
+        stamp, value = split_stamp(stored)
+        if stamp is None:  # it is from before the consumer
+            unique = hashlib.blake2b(self.records.acknowledged.life + stored, digest_size=UNIQUE_SIZE).digest()
+            stamp = Stamp(unique, written=0)
+        return Waiting(int(read_place(place)[1]), stamp, value, place)
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the last read has returned a record."""
+        return self._followed_to is not None
+
+    def follow_deletions(self) -> None:
+        """Drop the records that were deleted since they were read. Each commit does so, which frees the log."""
+        written = self.records.log.written
+        if self._followed_to is not None and self._followed_to is not written:
+            for place, value in self._followed_to.edits_until(written).items():
+                if value is None:
+                    self._read.pop(place, None)
+            self._followed_to = written
+
+    def still_has(self, record: Waiting) -> bool:
+        """Return whether no write has deleted a record of the last read."""
+        self.follow_deletions()
+        return record.place in self._read
+
+    async def find_end_of_deleted(self) -> int | None:
+        """Return the id just before the next record that exists; None if no id is behind the cursor."""
+        records, done, last = self.records, self.done, self.last_committed
+        span = span_of(self.name, after=done, before=last + 1, limit=1)
+        while done < last:
+            items, edge = await records.read(self.name, span, lambda: records.acknowledged)
+            if items:
+                return int(read_place(items[0][0])[1]) - 1
+            if edge is None:
+                return last
+            span = span.behind(edge, limit=1)
+        return None
+
+    # ------------------------------------------------------------------------------------------------------- one record
+
+    def load(self, record: Waiting) -> Any:
+        """Return the value of a record; raise `LocalProtocolError` if it does not fit its type."""
+        try:
+            return self.declared.form.load(record.value)
+        except LocalProtocolError as error:
+            title = f"record {record.id} of {self.name} of key {self._key!r}"
+            raise LocalProtocolError(f"{title} cannot be read: {error}") from error
+
+    def id_of(self, record: Waiting) -> bytes:
+        """Return the 16 bytes that a record has in all its attempts, and no other record has."""
+        # The key is included, because an import can give several keys the same records.
+        facts = [*self._state_key, self.name, record.id, record.stamp.unique, record.stamp.written]
+        return hashlib.blake2b(encode_unchecked(facts), digest_size=16).digest()
+
+    def with_drawn_fields(self, record: Waiting) -> Waiting:
+        """Return a record with the fields that its type has gained, such as one whose default is `uuid4`."""
+        form = self.declared.form
+        with noting_drawn():
+            return record._replace(value=form.dump(*form.restore(record.value)))
+
+    # ------------------------------------------------------------------------------------------------------------ edits
+
+    def rewrite(self, changed: Sequence[Waiting]) -> None:
+        """Store other values in those of these records that still exist."""
+        for record in changed:
+            if self.still_has(record):
+                self.records.log.tend(self.name, record.id, with_stamp(record.stamp, record.value))
+
+    def move_cursor(self, done: int, finished: Sequence[Waiting]) -> None:
+        """Move the cursor to the id ``done``, and let the time of ``keep=`` begin for the records ``finished``."""
+        keep = self.declared.keep
+        if keep is not None:
+            self._stamp(finished)
+        if keep in {None, math.inf}:
+            self.records.note_unkept(self.name)
+        else:
+            self.records.newly_kept.add(self.name)
+        self.records.log.count_to(self._cursor, done)
+
+    def _stamp(self, finished: Sequence[Waiting]) -> None:
+        records, log = self.records, self.records.log
+        self.follow_deletions()
+        unwritten = log.written.edits_until(log.last)
+        now = records.wall_ms()
+        may_share = self.declared.keep == 0 and records.protocol >= PROTOCOL_19
+        stamped_at, previous = self._last_stamp
+        for number, stamp, value, place in finished:
+            if place in self._read and place not in unwritten:
+                if not (may_share and number == previous + 1 and now < stamped_at + SHARES_STAMP_FOR):
+                    log.tend(self.name, number, with_stamp(stamp._replace(kept_from=now), value))
+                    stamped_at = now
+                previous = number
+        self._last_stamp = stamped_at, previous
