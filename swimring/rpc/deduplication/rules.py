@@ -166,14 +166,14 @@ def plan_after_refusal(
     return plan
 
 
-# How the note of a call changes. It is IN_DOUBT while the call is sent, and stays so if the attempt is cancelled.
+# How the note of a call changes. It is IN_DOUBT while the call is sent, and stays so if the attempt ends meanwhile.
 #
 #     the call ends with                                                the note becomes
 #     a value, and a reminder's call has left its key unchanged         UNCHANGED
 #     any other value                                                   ANSWERED, with that value
 #     an error that the owner has stored as the answer to this id       FAILED, and the next attempt uses a new id
 #     a rollback of its handler, and no other sending may have run      FAILED
-#     an error that shows that the handler has not run                  what it was before, or none
+#     an error or a cancellation, and the handler has surely not run    what it was before, or none
 #     any other error                                                   IN_DOUBT
 #
 # The ``generation`` of a note is a part of the id, so raising it gives the call a new one.
