@@ -141,7 +141,9 @@ async def test_each_method_reaches_the_key_in_the_path_and_answers_with_its_stat
         assert (await web.fetch("GET", "/tabs/t2")).json == {"drinks": ["tea", "milk"]}
         assert (await web.fetch("GET", "/tabs/t3")).json == {"drinks": []}
         assert (await web.fetch("HEAD", "/tabs/t2")).status == 200
-        assert (await web.post("/tabs/t2")).status == 405
+        refused = await web.post("/tabs/t2/drinks/0")
+        assert (refused.status, refused.headers["allow"]) == (405, "DELETE, PUT")
+        assert (await web.post("/tabs/t2")).headers["allow"] == "GET, HEAD"
 
 
 @simulated
@@ -169,6 +171,7 @@ async def test_the_path_and_the_query_are_converted_and_checked(network, way, nu
             assert places(await web.fetch("GET", "/echo/seven")) == ["path.number"]
             failed = await web.fetch("GET", "/echo/-1")
             assert (failed.status, failed.json["detail"]) == (400, "below zero")
+        assert (await web.fetch("GET", f"/echo/{'7' * 5000}")).status == (422 if number == "{number}" else 404)
 
 
 @simulated
@@ -194,6 +197,37 @@ async def test_a_key_in_the_path_is_utf8_and_has_slashes_only_if_the_path_says_s
         assert (await web.fetch("GET", "/of/a/b?guest=ada")).json == "a/b ada"
         assert (await web.fetch("GET", "/of/%EF%BF%BD?guest=ada")).json == "\ufffd ada"
         assert places(await web.fetch("GET", "/of/%FF?guest=ada")) == ["path.key"]
+
+
+@simulated
+async def test_an_encoded_slash_separates_nothing(network, way):
+    routers = *tab_routes(), asgi.route("GET /of/{guest}/{key:path}/name", whose, any_key=True)
+    async with served(network, *routers, dependencies=way) as web:
+        assert places(await web.post("/tabs/bar%2Fdrinks", {"drink": "tea"})) == ["path.key"]
+        assert (await web.fetch("GET", "/tabs/bar")).json == {"drinks": []}
+        for path in "ada%2fa/b/c/name", "ada/a/b%2Fname":
+            assert (await web.fetch("GET", f"/of/{path}")).status == 422
+        assert (await web.fetch("GET", "/of/%C3%A4/%2Fname/name%2f/name")).json == "/name/name/ ä"
+        assert (await web.fetch("GET", "/tabs/bar%252Fdrinks")).status == 200
+
+
+@simulated
+async def test_a_dependency_gives_no_empty_key_that_the_url_does_not_name(network, way):
+    async def of_cookie(session: Annotated[str, Cookie()] = "") -> str:
+        return session
+
+    async def of_path(key: str) -> str:
+        return key
+
+    mine = asgi.routes(show, given={"key": of_cookie})
+    async with served(
+        network, mine, asgi.route("GET /{key:path}", show, given={"key": of_path}), dependencies=way
+    ) as web:
+        assert (await web.post("/tabs/show", {}, cookie="session=a")).status == 200
+        with pytest.raises(ConfigError, match="would share a state"):
+            await web.post("/tabs/show", {})
+        assert (await web.post("/tabs/show?key=", {})).status == 422
+        assert (await web.fetch("GET", "/")).status == 200
 
 
 @simulated
@@ -266,6 +300,8 @@ async def test_an_event_stream_and_a_websocket_take_a_path(network):
         async with web.connect("WS", "/k/times/3") as socket:
             await socket.send({"item": 2})
             assert await socket.receive() == {"item": "k 6"}
+        async with web.connect("WS", f"/k/times/{'3' * 5000}") as socket:
+            assert await socket.receive() in {404, 1000}  # as Starlette refuses each unknown path
         script = (await web.fetch("GET", "/live.js")).body.decode()
         for path in "*/count/*", "count":
             assert f'"{router._checksum(path)}": false' in script
@@ -284,6 +320,9 @@ async def test_an_event_stream_and_a_websocket_take_a_path(network):
         ("GET /tabs?key={key}", show, 200, "without a query"),
         ("GET /tabs/{the key}", show, 200, "such as"),
         ("GET /tabs/{key", show, 200, "braces"),
+        ("GET /tabs/:key", show, 200, "as in {key}"),
+        ("GET /tabs/<int:key>", show, 200, "as in {key}"),
+        ("GET /tabs/{key}:show", show, 200, "may choose any key"),  # a colon elsewhere is plain text
         ("GET /tabs/{key}/{key}", show, 200, "key twice"),
         ("GET /tabs/{key:text}", show, 200, "a convertor"),
         ("GET /tabs/{key}", app, 200, "one handler"),

@@ -233,6 +233,23 @@ async def test_a_failed_call_keeps_its_problem_document_and_its_background_tasks
     assert (answer.status, answer.json["detail"], answer.headers["x-audit"], ran) == (400, "sold out", "1", ["task"])
 
 
+async def test_no_cache_keeps_an_error_that_passes(cluster):
+    kept = {
+        "cache-control": "max-age=60",
+        "cdn-cache-control": "max-age=60",
+        "expires": "Fri, 01 Jan 2100 00:00:00 GMT",
+    }
+
+    async def cache(response: Response):
+        response.headers.update(kept)
+
+    async with serving(cluster, routes_of(app, dependencies=[Depends(cache)])) as site:
+        answers = [await site.post("/shop/buy?key=a", {"how": how}) for how in ("", "own")]
+        answers += [await site.post(f"/shop/{name}?key=a") for name in ("busy", "hang")]
+    found = {one.status: {name: one.headers[name] for name in kept if name in one.headers} for one in answers}
+    assert found == {200: kept, 400: kept, 429: {"cache-control": "no-store"}, 504: {"cache-control": "no-store"}}
+
+
 # ------------------------------------------------------------------------------------------------------- own routes
 
 

@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field
 from swimring import Caller, Channel, ConfigError, Request, Service, asgi
 from swimring.asgi.program_state import publish
 from swimring.asgi.server.web_server import default_program
-from swimring.recipes import KeyValue, Presence, Topics
+from swimring.recipes import KeyValue, Presence, Topics, Workflows
 from tests.support.web.asgi_program import ProgramFailed, RunningProgram, running_program
 
 pytestmark = pytest.mark.slow
@@ -343,6 +343,35 @@ async def test_a_given_key_is_refused_for_a_recipe_that_would_ignore_it(recipe):
     web.include_router(asgi.routes(prices, given={"key": signed_in}))
     web.include_router(asgi.routes(recipe, any_key=True), dependencies=GUARD)
     assert not await refusal_of(web)
+
+
+@pytest.mark.parametrize(
+    ("offered", "given", "free"),
+    [
+        (file, "tenant", "key"),  # although it uses no state
+        (Service("notes", contract=True).on("file")(file.function), "tenant", "key"),
+        (prices, "", "key"),
+        (room, "name", "place"),
+        (room, "place", None),
+        (Topics("news", str), "topic", "filters"),
+        (Topics("news", str), "topic filters", None),
+        (Workflows("orders"), "", "key"),
+        (talk, "", None),
+    ],
+)
+def test_a_route_to_states_says_who_chooses_their_key(offered, given, free):
+    given = dict.fromkeys(given.split(), signed_in)
+    asgi.routes(offered, given=given, any_key=True)
+    words = f"can one user reach the data of another by changing the {free}.*given=.*any_key=True"
+    with pytest.raises(ConfigError, match=words) if free else nullcontext():
+        asgi.routes(offered, given=given)
+
+
+async def test_states_that_are_declared_after_a_route_stop_the_start():
+    late, web = Service("late"), FastAPI()
+    web.include_router(asgi.routes(late.on("invoices")(invoices.function)))
+    late.own_keys(int, replicas=0)
+    assert "may choose any key" in await refusal_of(web)
 
 
 def test_a_whole_service_that_sends_calls_has_to_mark_its_receivers():

@@ -19,7 +19,7 @@ from swimring.codec import decode, encode
 from swimring.service import Dispatcher, contract_review, contract_source
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
-from tests.support.values.written_contracts import check, contract_of, imported, program
+from tests.support.values.written_contracts import check, contract_of, imported, program, routes_on
 from tests.support.web.asgi_program import RunningProgram, running_program
 
 pytestmark = pytest.mark.slow
@@ -323,6 +323,23 @@ async def test_a_listed_handler_leads_to_its_internal_case_only_through_given(cl
     async with running_program(web), publish(None, one.node) as state:
         assert (await RunningProgram(web, state).post("/shop/price", {"guest": "child"})).status == 400
         assert (await RunningProgram(web, state).post("/given/shop/price")).json == 100
+
+
+@pytest.mark.parametrize("field", ["guest", "key"])
+async def test_the_node_refuses_an_internal_case_that_a_client_selects_through_a_contract(cluster, field):
+    (app, (price, *_)), api = shop(), Service("shop", contract=True)
+    api.on("price")(price.function)
+
+    @app.internal
+    @app.on({"cmd": "price", field: "child"})
+    async def for_children(request: Request, guest: str = "") -> int:
+        return 100
+
+    (one,) = await cluster.start(1, app)
+    async with routes_on(one.node, api=api) as chosen, routes_on(one.node, api=api, given={field: child}) as given:
+        assert (await chosen.post("/api/shop/price?key=child", {"guest": "child"})).status == 400
+        assert (await chosen.post("/api/shop/price?key=ada", {"guest": "ada"})).json == 300
+        assert (await given.post("/api/shop/price")).json == 100
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,8 @@ EMPTY_STATUSES: Final = frozenset({204, 205, 304})
 _CONVERTED: Final = {":int": int, ":float": float, ":uuid": UUID}
 """The convertors of Starlette that do not keep the text: they drop zeros, round, and change the case."""
 _FORM: Final = re.compile(r"(GET|POST|PUT|PATCH|DELETE) (/[^\s?#]*)")
+_OF_OTHER_FRAMEWORKS: Final = re.compile(r"/:\w|<[\w:]+>")
+"""A parameter as Express or Flask write it. Starlette would take it for plain text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,8 +69,14 @@ class Operation:
         """The names in the braces of the path."""
         return [name for name, _ in PARAM_REGEX.findall(self.path)]
 
+    @property
+    def converts(self) -> bool:
+        """Whether a parameter of the path has a convertor that may refuse its text."""
+        return any(convertor not in {"", ":str", ":path"} for _, convertor in PARAM_REGEX.findall(self.path))
+
     def _check_path(self) -> None:
-        if not {"{", "}"}.isdisjoint(PARAM_REGEX.sub("", self.path)):
+        literal = PARAM_REGEX.sub("_", self.path)
+        if not {"{", "}"}.isdisjoint(literal) or _OF_OTHER_FRAMEWORKS.search(literal):
             raise ConfigError("route", str(self), "braces enclose the name of a parameter, as in {key}")
         names = self.parameters
         for name, convertor in PARAM_REGEX.findall(self.path):

@@ -171,13 +171,15 @@ def stored(cluster):
     return sorted(key.decode() for service, key in cluster.database.rows if service == "sessions")
 
 
-@pytest.mark.parametrize("first", [90 * DAY, HOUR], ids=["as ever", "after a raise"])
-def test_a_mistyped_lifetime_purges_no_row_for_eight_days_although_it_is_rolled_back(first):
+@pytest.mark.parametrize(
+    ("first", "right"), [(90 * DAY,) * 2, (HOUR, 90 * DAY), (None, None)], ids=["as ever", "after a raise", "the first"]
+)
+def test_a_mistyped_lifetime_purges_no_row_for_eight_days_although_it_is_rolled_back(first, right):
     async def main():
         async with open_sim_cluster() as cluster:
-            one = await roll(cluster, await begin(cluster, first), Program(90 * DAY))
+            one = await roll(cluster, await begin(cluster, first), Program(right))
             await trio.sleep(20 * DAY)
-            for forget_after in 900, 90, 90, 90 * DAY:
+            for forget_after in 900, 90, 90, right:
                 one = await roll(cluster, [one], Program(forget_after))
                 await trio.sleep(3 * MINUTE)
             await trio.sleep(8 * DAY - HOUR)

@@ -94,6 +94,11 @@ def test_a_search_is_a_range_of_an_index_and_sees_each_acknowledged_write(seed):
             assert await keys(*free, order="day", stop=date(2030, 1, 3)) == ["b"]
             assert await keys(node, shop.events, {"day": None, "has_seats": True}) == ["e"]
             assert await keys(node, shop.events, order="-city", limit=1) == ["b"]
+        after = (await one.find(shop.events, {"has_seats": True}, order="day", limit=2)).after
+        assert await keys(*free, order="day", start=date(2030, 1, 2), after=after) == ["a", "d"]  # bounds may move
+        for where in {"has_seats": False}, {"city": City.OSLO}:
+            with pytest.raises(ConfigError, match="with the same conditions"):
+                await one.find(shop.events, where, after=after)
         await one.call(shop.put, "c", Event(City.ROME, seats=2))
         assert (await other.find(shop.events, {"city": "rome"})).states["c"] == Event(City.ROME, seats=2)
         assert await other.call(shop.in_city, "x", City.OSLO) == ["d", "e"]
@@ -506,6 +511,7 @@ def test_a_wrong_declaration_is_refused(options, message):
         ({"city": ["oslo"]}, {}, "find_by: city"),
         ({}, {"limit": 1_001}, "from 1 to 1000"),
         ({}, {"after": "no cursor!"}, "of the last page"),
+        ({}, {"after": "xx"}, "of the last page"),
     ],
 )
 def test_a_wrong_search_is_refused(where, options, message):
