@@ -16,7 +16,7 @@ from swimring.admin.options.config_sources import OPTIONS
 from swimring.cli.running.workers import worker_addresses, worker_flags
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import HELLO, running, started, swimring_json
+from tests.support.system.processes import HELLO, environment, running, started, swimring_json
 
 
 def test_each_worker_has_its_own_name_ports_and_paths() -> None:
@@ -217,3 +217,31 @@ async def test_an_error_of_the_import_reaches_the_hook_with_only_the_programs_fr
             assert await node.wait_ended() == 1  # at status 2, a parent would not try again
             assert "tracked" in node.said
             assert re.findall(r'File "(.*)"', node.said) == [str(tmp_path / "program.py")]
+
+
+IMPORTS_LATE = """
+import parts, swimring
+lazy import prices, parts.tax
+app = swimring.Service("shop")
+
+@app.on("releases")
+async def releases(request: swimring.Request) -> list[str]:
+    return [prices.RELEASE, parts.tax.RELEASE]
+"""
+
+
+async def test_a_node_imports_from_its_own_release_after_the_link_has_moved(tmp_path, cluster: str) -> None:
+    for release in "old", "new":
+        (tmp_path / release / "parts").mkdir(parents=True)
+        (tmp_path / release / "shop.py").write_text(IMPORTS_LATE)
+        for module in "prices", "parts/__init__", "parts/tax":
+            (tmp_path / release / f"{module}.py").write_text(f"RELEASE = {release!r}")
+    (link := tmp_path / "current").symlink_to("old")
+    environ = environment()
+    environ["PYTHONPATH"] += f"{os.pathsep}{link}"
+    command = "run", "shop:app", "--listen", "127.0.0.1:0", "--cluster", cluster, "--admin", "off"
+    with trio.fail_after(HANGS):
+        async with started(*command, cwd=tmp_path, environ=environ) as node, connect(await node.wait_address()) as mesh:
+            link.unlink()
+            link.symlink_to("new")
+            assert await mesh.request({"ns": "shop", "cmd": "releases"}) == ["old", "old"]
