@@ -193,6 +193,7 @@ async def answer_to(site, method, url, body, user):
     return answer
 
 
+@pytest.mark.crashes_on_purpose  # a webhook fails, so that its log has a line
 @pytest.mark.parametrize("file", PROGRAMS)
 async def test_a_second_user_reads_and_changes_nothing_of_the_first(cluster, monkeypatch, file):
     def stored():
