@@ -2,11 +2,13 @@
 
 from dataclasses import fields
 from datetime import timedelta
-from typing import Any, SupportsFloat, overload
+from typing import Any, Final, SupportsFloat, overload
 
 from swimring.errors import ConfigError
 
 type Duration = float | timedelta
+
+_FORM: Final = "a number of seconds, or a timedelta"
 
 
 @overload
@@ -17,16 +19,20 @@ def to_seconds(duration: Duration | None, setting: str = "duration") -> float | 
     """Return a number of seconds or a `datetime.timedelta` as seconds. None stays None, and no range is checked.
 
     Raises:
-        ConfigError: ``duration`` is of another type. The error names ``setting``.
+        ConfigError: ``duration`` is of another type, or too large for a float. The error names ``setting``.
     """
     given: object = duration
-    if given is None or isinstance(given, (int, float)):
+    if given is None or isinstance(given, float):
         return given
     if isinstance(given, timedelta):
         return given.total_seconds()
-    if isinstance(given, SupportsFloat):
-        return float(given)
-    raise ConfigError(setting, given, "a number of seconds, or a timedelta")
+    if not isinstance(given, (int, SupportsFloat)):
+        raise ConfigError(setting, given, _FORM)
+    try:
+        seconds = float(given)
+    except OverflowError:
+        raise ConfigError(setting, "a number with over 300 digits", _FORM) from None
+    return given if isinstance(given, int) else seconds
 
 
 def convert_fields(settings: Any) -> None:

@@ -23,7 +23,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from swimring import Channel, ConfigError, Request, Service, open_node
+from swimring import Channel, ConfigError, DueRecord, Request, Service, open_node
 from swimring.builtin import describe
 from swimring.cli import main
 from swimring.cli.cluster import secret_keys
@@ -61,7 +61,18 @@ class Cart:
 
 shop, orders = Service("shop"), Workflows("orders", tries=1)
 carts = shop.own_keys(Cart, durable=True, find_by=["total"])
+bills = carts.records("bills", int)
 bank = {"is_up": False}
+
+
+@bills.consume()
+async def mail_bill(request: Request, record: DueRecord[int]) -> None:
+    pass
+
+
+@shop.on("is_paused", idempotent=True)
+async def is_paused(request: Request) -> bool:
+    return bills.of(request).is_paused
 
 
 @shop.on("add", once=True)
@@ -145,6 +156,7 @@ async def read_cluster(nodes):
     first = nodes["n1"].node
     for key in ("k1", "k2"):
         facts[key] = await first.call(total, key)
+        facts[f"{key} paused"] = await first.call(is_paused, key)
     for run_id in ("stuck", "ended"):
         facts[f"run {run_id}"] = None
         with suppress(NoSuchRun):
@@ -207,6 +219,8 @@ ROWS = {
     "state delete": Row("shop [k1]", {"k1": 0}, if_absent='"deleted": false'),
     "state due": Row("[shop]"),
     "state restart": Row("shop [k1]"),
+    "state pause": Row("shop bills --prefix [k]", {"k1 paused": True}),
+    "state resume": Row("shop [bills] k1", {"k1 paused": False}),
     "state export": Row("[shop]"),
     "state import": Row("[shop.jsonl]", {"k2": 7}, partly="partly.jsonl"),
     "state copy": Row("[old.sqlite] new.sqlite", {"file new.sqlite": True}),
@@ -322,6 +336,8 @@ async def in_simulation(command, circumstance, arguments, patch):
         bank["is_up"] = True
         await pay.start(first, "ended")
         await first.peer("n3").call(builtin_api.set_for_all, None, "rate/shop", 1000)
+        if command == "state resume":
+            await first.call(builtin_api.pause_queue, None, "shop", b"k1", name="bills", is_paused=True)
         if command == "uncordon":
             await nodes["n2"].node.cordon()
         await trio.sleep(3)

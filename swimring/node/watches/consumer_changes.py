@@ -1,7 +1,7 @@
 """Finds the deploys that would run a consumer for old records, leave waiting records without one, or repeat its calls.
 
 A `Layout` has the place ``KEYS records NAME`` for each kind of records, and ``KEYS consumer NAME`` for its consumer.
-A consumer with ``batch=True`` also has ``KEYS batches NAME``.
+A consumer with ``batch=`` also has ``KEYS batches NAME``, and for a size below 100 ``KEYS batches-of-SIZE NAME``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -10,7 +10,7 @@ from typing import Final
 from swimring.errors import LocalProtocolError
 from swimring.ownership.durable.row_content import read_stored
 from swimring.service import KeyedStates
-from swimring.state.consumers import DONE
+from swimring.state.consumers import DONE, WINDOW
 from swimring.storage import RecordStorage
 
 from .layouts import Layout
@@ -27,7 +27,8 @@ def find_consumer_changes(old: Layout, new: Layout) -> Iterator[str]:
             f"this deploy removes the consumer of the records {name}, or renames them, so those that wait would never "
             "be consumed. Keep that consumer until `swimring state due` shows none of them"
         )
-    switched = _places(old, "batches") ^ _places(new, "batches")
+    kinds = ["batches", *(f"batches-of-{size}" for size in range(1, WINDOW))]
+    switched = {place for kind in kinds for place in _places(old, kind) ^ _places(new, kind)}
     for _, name in sorted(switched & _places(old, "consumer") & _places(new, "consumer")):
         yield (
             f"this deploy changes batch= of the consumer of the records {name}, so the calls that it has made for an "

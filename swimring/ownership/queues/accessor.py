@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
+from swimring._internal.error_codes import ErrorCode, code_of, with_code
 from swimring.errors import ConfigError, LocalProtocolError
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.state_accessor import StateAccessor
@@ -106,6 +107,10 @@ class ConsumerAccessor(StateAccessor):
                     transaction.refuse_undone_checkpoint(error)
             finally:
                 transaction.roll_back()
+            if code_of(error) is ErrorCode.TOO_LARGE and len(reminder.in_hand) > 1:
+                size = len(reminder.in_hand)
+                advice = f"finish() of {size} records is too large: give consume() a batch= below {size}"
+                raise with_code(ErrorCode.TOO_LARGE, LocalProtocolError(f"{advice}. It has met: {error}")) from error
             raise
         transaction.write(state, reminders, may_be_undone=False)
         reminder.note_finished()

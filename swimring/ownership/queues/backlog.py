@@ -11,13 +11,15 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from swimring._internal.private_hooks import RECORDS_TAKEN, notify_from_handler
 from swimring._internal.version import PROTOCOL_19
 from swimring.codec import encode_unchecked, noting_drawn
 from swimring.errors import LocalProtocolError
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.leases.open_records import OpenRecords
+from swimring.service.keys.links import Link, delete_links, read_link, span_of_links
 from swimring.state import Point, place_of, read_place, span_of
-from swimring.state.consumers import DONE, SHARES_STAMP_FOR
+from swimring.state.consumers import DONE, LINKS, PAUSES, SHARES_STAMP_FOR
 from swimring.state.records import combine
 from swimring.state.stamps import UNIQUE_SIZE, Stamp, split_stamp, with_stamp
 
@@ -53,6 +55,10 @@ class Backlog:
         """By their places, the records of the last read, without those that were deleted since."""
         self._followed_to: Point | None = None
         """The point of the log up to which `_read` follows the deletions; None unless the last read has records."""
+        self.links: Sequence[Link] = ()
+        """Those of the last read."""
+        self._linked: list[str] | None = None
+        """The origins of the last records that the handler got of that read."""
         self._last_stamp = 0, -1
         """When a finished record was last stamped, and the id of the last finished one."""
 
@@ -67,20 +73,29 @@ class Backlog:
         return self.records.log.written.last_ids.get(self.name, 0)
 
     @property
+    def is_paused(self) -> bool:
+        """Whether the last write has paused the queue."""
+        return self.records.log.written.last_ids.get(PAUSES + self.name, 0) % 2 == 1
+
+    @property
     def last_committed(self) -> int:
         """The id of the last record that would survive a crash."""
         return self.records.log.committed.last_ids.get(self.name, 0)
 
     # ---------------------------------------------------------------------------------------------------------- reading
 
-    async def read(self, window: int, *, most: int) -> list[Waiting]:
+    async def read(self, window: int) -> list[Waiting]:
         """Return the next records up to the id ``window``. They do not depend on how much one statement returns."""
         records, name, done = self.records, self.name, self.done
         self._read, self._followed_to = {}, None
+        most = self.consumer.window
+        window = min(window, done + most)  # a deploy may have lowered ``batch=``
         records.log.keep_recent()
+        if LINKS + name in records.log.committed.last_ids:
+            await self._read_links(window)
         span = span_of(name, after=done, before=window + 1, limit=most)
         start, size = records.acknowledged, 0
-        while done < window and size < BATCH_BYTES and len(self._read) < most:
+        while done < window and size < BATCH_BYTES:
             recent = records.log.start_for(name, span)
             if recent.life == start.life and recent.lacks(name, span):  # as `read`, without a pass of the event loop
                 items, edge = combine(name, span, (), None, recent, records.acknowledged)
@@ -92,9 +107,26 @@ class Backlog:
                     size += len(stored)
             if edge is None or edge >= place_of(name, window):
                 break
-            span = span.behind(edge, limit=most - len(self._read))
+            span = span.behind(edge, limit=most)
         self._followed_to = start if self._read else None
         return [*self._read.values()]
+
+    async def _read_links(self, window: int) -> None:
+        records, links = self.records, list[Link]()
+        span = span_of_links(records.log, self.name, up_to=window)
+        while span is not None:
+            items, edge = await records.read(LINKS + self.name, span, lambda: records.acknowledged)
+            links += [read_link(*item) for item in items]
+            left = span.limit - len(items)
+            span = span.behind(edge, limit=left) if edge is not None and left else None
+        self.links, self._linked = links, None
+
+    def link_span_to(self, taken: Sequence[Waiting]) -> None:
+        """Tell the observers which sampled requests have appended the records that the handler gets."""
+        origins = [link.traceparent for link in self.links if link.first <= taken[-1].id and taken[0].id <= link.last]
+        if origins != self._linked:
+            self._linked = origins
+            notify_from_handler(RECORDS_TAKEN, origins)
 
     def _waiting(self, place: bytes, stored: bytes) -> Waiting:
         stamp, value = split_stamp(stored)
@@ -174,6 +206,8 @@ class Backlog:
             self.records.note_unkept(self.name)
         else:
             self.records.newly_kept.add(self.name)
+        if self.links:
+            delete_links(self.records.log, self.name, self.links, done=done)
         self.records.log.count_to(self._cursor, done)
 
     def _stamp(self, finished: Sequence[Waiting]) -> None:

@@ -24,9 +24,10 @@ from swimring.errors import OwnershipLost
 from swimring.ownership.group_commit.open_state import OpenState
 from swimring.ownership.reminders.open_key import NextReminders
 from swimring.state import StoredReminder
-from swimring.state.consumers import WINDOW, Progress, progress_of, with_window, without_attempts
+from swimring.state.consumers import Progress, progress_of, with_window, without_attempts
 
 from .backlog import Backlog, Waiting
+from .pauses import has_own_time
 from .wake_ups import next_window
 
 _READ_AGAIN_AFTER: Final = 5.0
@@ -45,7 +46,7 @@ def begin_round(due: StoredReminder, backlog: Backlog, *, is_armed: bool, now: f
     if is_armed:
         due = due.release()  # the commit that has armed it has counted this round already
     elif progress.window <= progress.done:
-        due = with_window(due, progress, backlog.records.new_token(), now=now)
+        due = with_window(due, progress, backlog.records.new_token(), size=backlog.consumer.window, now=now)
     else:
         is_in_doubt = progress.is_in_doubt or progress.is_open
         due = replace(due, data=progress._replace(is_open=True, is_in_doubt=is_in_doubt, is_deferred=False).to_data())
@@ -84,7 +85,7 @@ class RoundReminder:
         return current
 
     def is_rescheduled(self, current: StoredReminder) -> bool:
-        """Return whether a handler of the key has chosen another due time during the round."""
+        """Return whether a handler of the key has deferred or paused the queue during the round."""
         return current.due != self._begun.due
 
     def committed_window(self) -> int:
@@ -147,7 +148,7 @@ class RoundReminder:
         window = max(old.window, self.last_in_hand)
         is_amid_batch = backlog.consumer.takes_batches and done < window
         if moves_window and not is_amid_batch:
-            window = max(window, min(last, done + WINDOW))
+            window = max(window, min(last, done + backlog.consumer.window))
         progress = old._replace(done=done, last=last, since=since, window=window, is_open=True)
         began = current.began
         if self._is_unnoted:
@@ -174,19 +175,22 @@ class RoundReminder:
     def go_on(self, current: StoredReminder, *, pause: float, notes: bytes) -> None:
         """End the round without a failure. The next begins after ``pause``, and gets ``notes`` for the same records."""
         now = self._clock()
-        due = current.due if self.is_rescheduled(current) else now + pause
+        due = now + pause if has_own_time(current, self._begun) else current.due
         if self.in_hand:
             current = self.note(current)
         progress = self._narrowed(current)
         has_doubt_left = progress.is_in_doubt and progress.done < progress.window
-        if self.in_hand or has_doubt_left:
+        has_history_left = progress.done < progress.last_tried  # a pause has come before the repetition
+        if self.in_hand or has_doubt_left or has_history_left:
             data = progress._replace(is_open=False, is_deferred=due > now).to_data()
             self._reminders.update(replace(current, data=data, due=due, lost=0, notes=notes))
         elif due > now:
             data = Progress(*progress[:3], is_deferred=True).to_data()
             self._reminders.update(StoredReminder(name=current.name, data=data, token=current.token, due=due))
         elif progress.waiting:
-            self._reminders.update(next_window(self._working.lease, current, progress))
+            self._reminders.update(
+                next_window(self._working.lease, current, progress, size=self._backlog.consumer.window)
+            )
         else:
             self._reminders.remove(current)
             self._backlog.records.log.forget_recent()
@@ -195,7 +199,7 @@ class RoundReminder:
         """End the round with ``failed``, which is the result of `note` with one more failure."""
         retry = self._backlog.consumer.retry
         due = failed.due
-        if self.is_rescheduled(current):
+        if not has_own_time(current, self._begun):
             due = current.due
         elif not self.in_hand:
             due = self._clock() + _READ_AGAIN_AFTER

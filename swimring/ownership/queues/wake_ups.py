@@ -15,8 +15,9 @@ from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.leases.states import State
 from swimring.service import OwnedKeys, Records
 from swimring.state import Reminders, StoredReminder
-from swimring.state.consumers import DONE, KEEP, KEPT, Progress, progress_of, retried, with_window
+from swimring.state.consumers import DONE, KEEP, KEPT, PAUSES, Progress, progress_of, retried, with_window
 
+from .pauses import paused, resumed
 from .retention import stays_for
 
 
@@ -40,7 +41,10 @@ def with_wake_ups(lease: Lease, owned: OwnedKeys[Any], reminders: Reminders) -> 
             continue
         if declared.consumer is not None:
             old = _find(reminders, name, "")
-            reminders = _put(reminders, old, _for_consumer(lease, records, name, old))
+            new = _for_consumer(lease, records, name, old, size=declared.consumer.window)
+            if PAUSES + name in records.log.written.last_ids:
+                new = _for_pause(lease, records, name, new)
+            reminders = _put(reminders, old, new)
         if declared.keep is not None and declared.keep < math.inf:
             old = _find(reminders, KEEP, name)
             reminders = _put(reminders, old, _for_retention(records, declared, old))
@@ -64,8 +68,8 @@ def lacks_wake_ups(owned: OwnedKeys[Any], counters: Mapping[str, int], reminders
     return False
 
 
-def next_window(lease: Lease, reminder: StoredReminder, progress: Progress) -> StoredReminder:
-    """Return a consumer's reminder that is due at once, for records that have had no attempt.
+def next_window(lease: Lease, reminder: StoredReminder, progress: Progress, *, size: int) -> StoredReminder:
+    """Return a consumer's reminder that is due at once, for ``size`` ids that have had no attempt.
 
     If this node is going to run it, it is *armed*: the commit that stores it counts its attempt as lost and reserves
     the row, so the handler can begin without a further one.
@@ -73,7 +77,8 @@ def next_window(lease: Lease, reminder: StoredReminder, progress: Progress) -> S
     records = lease.records
     assert records is not None
     now = records.context.boot_time()
-    armed = replace(with_window(reminder, progress, records.new_token(), now=now), due=now, lost=1, is_parked=False)
+    armed = with_window(reminder, progress, records.new_token(), size=size, now=now)
+    armed = replace(armed, due=now, lost=1, is_parked=False)
     key = lease.holder  # an operator's command holds a lease too, and runs no consumer
     if not isinstance(key, Activation) or lease.state is not State.OPEN or records.context.reminders_paused.value:
         return replace(armed, lost=0, began=None, data=Progress(*progress[:3]).to_data())
@@ -82,10 +87,18 @@ def next_window(lease: Lease, reminder: StoredReminder, progress: Progress) -> S
     return armed
 
 
+def disarmed(lease: Lease, reminder: StoredReminder) -> StoredReminder:
+    """Return a consumer's reminder that is about to get another due time. Nothing of an armed window has begun."""
+    key, progress = lease.holder, progress_of(reminder) or Progress()
+    if not (progress.is_open and isinstance(key, Activation) and reminder.name in key.work(Armed).names):
+        return reminder
+    return replace(reminder.release(), began=None, data=Progress(*progress[:3]).to_data())
+
+
 def drop_record(lease: Lease, reminder: StoredReminder, number: int) -> StoredReminder:
     """Delete a waiting record in the next commit of an operator's ``lease``; return its consumer's reminder for that.
 
-    The other records of a batch keep their failures. A pause that the program has chosen goes on.
+    The other records of a batch keep their failures. A wait that the program has chosen goes on.
     """
     records = lease.records
     assert records is not None
@@ -96,18 +109,31 @@ def drop_record(lease: Lease, reminder: StoredReminder, number: int) -> StoredRe
     return retried(reminder, now=records.context.boot_time())
 
 
-def _for_consumer(lease: Lease, records: OpenRecords, name: str, old: StoredReminder | None) -> StoredReminder | None:
+def _for_consumer(
+    lease: Lease, records: OpenRecords, name: str, old: StoredReminder | None, *, size: int
+) -> StoredReminder | None:
     counters = records.log.written.last_ids
     done, last = counters.get(DONE + name, 0), counters[name]
     if old is None:
         if last <= done:
             return None
-        return next_window(lease, StoredReminder(name=name, due=0.0), Progress(done, last, records.wall_ms()))
+        progress = Progress(done, last, records.wall_ms())
+        return next_window(lease, StoredReminder(name=name, due=0.0), progress, size=size)
     progress = progress_of(old) or Progress()
     if (progress.done, progress.last) == (done, last):
         return old
     since = progress.since if progress.waiting else records.wall_ms()
     return replace(old, data=progress._replace(done=done, last=last, since=since).to_data())
+
+
+def _for_pause(lease: Lease, records: OpenRecords, name: str, old: StoredReminder | None) -> StoredReminder | None:
+    counters, now = records.log.written.last_ids, records.context.boot_time()
+    if counters[PAUSES + name] % 2 == 0:
+        return old and resumed(old, now=now)
+    if old is None:
+        empty = Progress(counters.get(DONE + name, 0), counters[name])
+        old = StoredReminder(name=name, data=empty.to_data(), token=records.new_token(), due=now)
+    return paused(disarmed(lease, old), now=now)
 
 
 def _for_retention(records: OpenRecords, declared: Records[Any], old: StoredReminder | None) -> StoredReminder | None:
@@ -131,7 +157,10 @@ def _is_late(removal: StoredReminder, keep: float, *, now: float) -> bool:
 
 
 def _find(reminders: Reminders, name: str, id_: str) -> StoredReminder | None:
-    return next((reminder for reminder in reminders if reminder.name == name and reminder.id == id_), None)
+    for reminder in reminders:
+        if reminder.name == name and reminder.id == id_:
+            return reminder
+    return None
 
 
 def _put(reminders: Reminders, old: StoredReminder | None, new: StoredReminder | None) -> Reminders:
