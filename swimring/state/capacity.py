@@ -19,7 +19,8 @@ from dataclasses import replace
 from typing import Final
 
 from .copies import MAX_STATE_BYTES
-from .reminders import EXPIRY, MAX_REMINDERS, MAX_REMINDERS_WITH_RESERVE, Reminders, for_handlers, size_of_reminders
+from .reminders import MAX_REMINDERS, MAX_REMINDERS_WITH_RESERVE, Reminders, size_of_reminders
+from .work_kinds import WITHOUT_PROGRAM, Place, for_handlers
 
 MAX_BYTES_WITH_RESERVE: Final = 840 * 1024
 """A state with its reminders and sent calls, of which each counts `WIRE_BYTES` more."""
@@ -40,7 +41,7 @@ def fits_into_copy(state_size: int, reminders: Reminders, *, may_use_reserve: bo
     own = for_handlers(reminders)
     if state_size + size_of_reminders(own) > MAX_STATE_BYTES or len(own) > MAX_REMINDERS:
         return False
-    count = sum(reminder.name != EXPIRY for reminder in reminders)  # that timer comes later, and must find room
+    count = sum(WITHOUT_PROGRAM[reminder.name].place is not Place.SPARE for reminder in reminders)
     return count <= MAX_REMINDERS_WITH_RESERVE and size + count * WIRE_BYTES <= MAX_BYTES_WITH_RESERVE
 
 

@@ -5,21 +5,20 @@ records of its predecessor, even before they are removed. The mark has these ids
 a change.
 
 The mark is stored in disguise, as a reminder (a stored timer) with ``is_parked=True`` and ``lost=0``, which never runs.
-So a save keeps it, and the key's deletion or expiry drops it. Only this module knows of the disguise: everywhere else,
-reminders are those of the program.
+So a save keeps it, and the key's deletion or expiry drops it. It is added and taken out here, so no other
+code meets it.
 """
 
 from collections.abc import Mapping
 from dataclasses import field
-from typing import Any, Final
+from typing import Any
 
 from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
-from swimring.errors import ConfigError, RemoteProtocolError
+from swimring.errors import RemoteProtocolError
 
-from .reminders import OF_OUTBOX, Reminders, StoredReminder
-
-_NAME: Final = "swimring.records"
+from .reminders import Reminders, StoredReminder
+from .work_kinds import MARK_NAME, find_mark
 
 
 @value_class
@@ -69,22 +68,12 @@ def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminde
     """Return the reminders to store."""
     if mark is None:
         return reminders
-    return *reminders, StoredReminder(name=_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
+    return *reminders, StoredReminder(name=MARK_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
 
 
 def split_mark(stored: Reminders) -> tuple[Reminders, Mark | None]:
     """Return the reminders of the program among the ``stored`` ones, and the mark; raises as `read_mark`."""
-    for reminder in stored:
-        if reminder.is_parked and reminder.name == _NAME:
-            return tuple(other for other in stored if other is not reminder), read_mark(decode(reminder.data))
-    return stored, None
-
-
-def check_not_reserved(name: str) -> None:
-    """Check that a program may give a reminder this name.
-
-    Raises:
-        ConfigError: it is that of the mark, or of sent calls.
-    """
-    if name == _NAME or name in OF_OUTBOX:
-        raise ConfigError("reminder", name, "this name is reserved; choose another one")
+    found = find_mark(stored)
+    if found is None:
+        return stored, None
+    return tuple([other for other in stored if other is not found]), read_mark(decode(found.data))

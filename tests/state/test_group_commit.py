@@ -22,6 +22,7 @@ from swimring.state import (
     NEVER_WRITTEN,
     NO_STATE,
     CopyFlag,
+    KindsByName,
     Pending,
     Point,
     RecordLog,
@@ -88,8 +89,8 @@ def require(condition: object, rule: str) -> None:
         raise Broken(rule)
 
 
-def is_start(name: str) -> bool:
-    return name == "start"
+KINDS = KindsByName()
+KINDS.add_start("start")
 
 
 class Key:
@@ -98,7 +99,7 @@ class Key:
     def __init__(self, setting: Setting) -> None:
         self.setting, self.counter = setting, SimpleNamespace(sequence=0)
         found = self._copy(setting.found, (REMINDER,) if b"R" in setting.found else ()) if setting.found else None
-        self.log, self.working = WriteLog(self.counter, found, setting.found, is_start), setting.found
+        self.log, self.working = WriteLog(self.counter, found, setting.found, KINDS), setting.found
         self.records = RecordLog(Point(b"", {}, 0), new_life=self._new_life)
         self.origin = self.records.last
         if setting.has_records:
@@ -135,7 +136,7 @@ class Key:
             return ["end_deposit", *backend]
         once = ["deposit", "close", "fail", "fail_late", *(["repeat"] if self.last_call else [])]
         plain = ["change_only", "checkpoint", "delete", "start"]
-        if log.starts:
+        if log.staged:
             plain += ["end_starter", "go_back"] if log.is_usable else ["end_starter"]
         if log.copy is not None and letters_of(log.copy.reminders) & letters_of(log.reminders):
             plain.append("end_start")
@@ -201,7 +202,7 @@ class Key:
         if self._enter():
             call = self._letter("a")
             self.deleted |= set(self.working)
-            self.log.write_once(call, self.working, (NO_STATE, self.log.only_starts(self.log.reminders)))
+            self.log.write_once(call, self.working, (NO_STATE, self.log.outlasting_deletion(self.log.reminders)))
             self.answers[call], self.numbers[call] = self.working, self.log.begun
             self._wait(self.working, call)
 
@@ -280,7 +281,7 @@ class Key:
         if self.log.is_usable:
             self.deleted |= set(self.working if deletes else b"R")
             self.working = self.working.replace(b"R", b"")
-            self.log.set_reminders(self.log.only_starts(self.log.reminders))
+            self.log.set_reminders(self.log.outlasting_deletion(self.log.reminders))
             self.log.write(NO_STATE if deletes else self.working)
             self.waiters.append(Waiter(self.log.begun))
 
@@ -299,7 +300,7 @@ class Key:
         is_late = self.is_waiting and not self.log.is_usable
         if is_late or self._enter():
             self.starts.add(letter := self._letter("A"))
-            self.log.add_start(Item("start", letter))
+            self.log.stage(Item("start", letter))
             if is_late:
                 self.deleted.add(letter)
             else:
@@ -315,10 +316,10 @@ class Key:
 
     def go_back(self) -> None:
         """Go back to the last write, as from a state that cannot be stored."""
-        self.starts -= letters_of(self.log.starts)
+        self.starts -= letters_of(self.log.staged)
         self.working = self.log.last or self.log.committed
         self.records.undo()
-        self.log.drop_starts()
+        self.log.drop_staged()
 
     def end_start(self) -> None:
         """Note that a start has made its run."""
@@ -415,7 +416,7 @@ class Key:
     def check_end(self) -> None:
         """Check what holds between any two events, and then the hand-off if the key could be closed."""
         log = self.log
-        require(self.starts <= letters_of(log.starts + log.reminders) | self.started, "a start is lost")
+        require(self.starts <= letters_of(log.staged + log.reminders) | self.started, "a start is lost")
         require(log.committed in {self.stored[0], FIRST}, "shared reads see a state that is not committed")
         if log.copy is not None and log.copy.is_deleted and log.pending != Pending.STATE:
             require(not log.state_for_reminders, "the move of a start brings a deleted key back")

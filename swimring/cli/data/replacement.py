@@ -15,8 +15,7 @@ from swimring._internal.key_lines import key_to_line
 from swimring.admin.inspection.state_file import Header, Lines, StateLine
 from swimring.errors import ConfigError
 from swimring.net import SystemHost
-from swimring.state import read_reminders
-from swimring.state.consumers import KEEP
+from swimring.state import kind_of, read_reminders
 
 
 def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
@@ -35,7 +34,7 @@ def check_replacement(target: str | None, first: Header, lines: Lines) -> None:
                 service = line.service
             elif isinstance(line, StateLine) and line.state:  # the line of a deleted key replaces nothing
                 reminders = read_reminders(line.reminders, now=0.0)
-                if any(held.will_run and held.due <= now and held.name != KEEP for held in reminders):
+                if any(held.will_run and held.due <= now and not kind_of(held).is_idempotent for held in reminders):
                     found = f"line {number} has a reminder that may have run since, and its calls would be skipped"
                     remedy = "import into an empty storage without --replace, or make it due later if it has not run"
                     raise ConfigError("replace", True, f"{found}; {remedy}")  # noqa: FBT003

@@ -33,7 +33,7 @@ from swimring.mux import decode_failure
 from swimring.recipes import Workflows
 from swimring.recipes.workflows.run_state import RunState
 from swimring.service import Endpoint, OwnedKeys, Service
-from swimring.state import LINK, MAX_STATE_BYTES, OF_OUTBOX, OVERFLOW, STORED_ERROR, read_reminders
+from swimring.state import LINK, MAX_STATE_BYTES, OVERFLOW, STORED_ERROR, Family, kind_of, read_reminders
 from swimring.state.stamps import without_stamp
 
 from .state import Prefix, read_export, read_service
@@ -211,7 +211,7 @@ class _Trial:
             if reminder.attempt and not isinstance(service, Workflows):  # the reminder of a run makes no calls itself
                 self._add_repeated(reminder_location)
             with self._trying(reminder_location):
-                if reminder.name in OF_OUTBOX:
+                if kind_of(reminder).family is Family.SENT_CALLS:
                     if not owned.sends:
                         raise SwimringError("its own_keys lacks sends=True")
                     continue

@@ -138,8 +138,8 @@ def _looks_reserved(copy: StateCopy, *, due: float) -> bool:
 
 def _not_lost(reminder: StoredReminder, owned: OwnedKeys[Any]) -> StoredReminder:
     """Return ``reminder`` with its running attempt no longer counted as lost."""
-    # A *start* is a reminder that begins a workflow run. Release 0.5 counts its lost attempts without a limit, so it
-    # would look like one that was parked.
-    if owned._is_start(reminder.name):  # noqa: SLF001 - hidden only from users
+    # The request for a workflow run is never parked. Release 0.5 counts its lost attempts without a limit, so it would
+    # look like one that was.
+    if owned._kinds[reminder.name].outlasts_deletion:  # noqa: SLF001 - hidden only from users
         reminder = replace(reminder, lost=min(reminder.lost, MAX_LOST))
     return reminder.release()

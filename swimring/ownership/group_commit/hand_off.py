@@ -22,7 +22,7 @@ def hand_off_changes(working: OpenState) -> None:
     Only a working state that is invalid makes the two branches differ:
 
         the key has                       the hand-off       because
-        a pending state, or starts        rolls back first   an error would lose them together with the invalid state
+        a pending state, or staged work   rolls back first   an error would lose them together with the invalid state
         a known reason to be invalid      rolls back first   only that checks the size, and the records of a missing key
         neither                           fails              the last commit has all that could be saved
 
@@ -30,7 +30,7 @@ def hand_off_changes(working: OpenState) -> None:
     """
     log = working.log
     has_pending_state = log.is_pending and bool(log.last)
-    has_work_to_lose = has_pending_state or bool(log.starts)
+    has_work_to_lose = has_pending_state or bool(log.staged)
     needs_check = working.may_be_invalid or working.is_missing
     try:
         if has_work_to_lose or needs_check:

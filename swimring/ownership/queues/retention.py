@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from swimring.service import KeyState, Reminder
 from swimring.service.keys.records import RecordAccessor, Records, is_behind_cursor, kept_from
-from swimring.state import RecordId, read_place, span_of
-from swimring.state.consumers import DONE, KEEP, KEPT, REMOVED, REMOVED_AT, SHARES_STAMP_FOR
+from swimring.state import KEEP, RecordId, read_place, span_of
+from swimring.state.consumers import DONE, KEPT, REMOVED, REMOVED_AT, SHARES_STAMP_FOR
 from swimring.state.stamps import stamp_of, with_stamp, without_stamp
 
 STAYS_FOR: Final = 300.0

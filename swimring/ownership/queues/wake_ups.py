@@ -14,8 +14,8 @@ from swimring.ownership.leases.lease import Lease
 from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.leases.states import State
 from swimring.service import OwnedKeys, Records
-from swimring.state import Reminders, StoredReminder
-from swimring.state.consumers import DONE, KEEP, KEPT, PAUSES, Progress, progress_of, retried, with_window
+from swimring.state import KEEP, Reminders, StoredReminder
+from swimring.state.consumers import DONE, KEPT, PAUSES, Progress, progress_of, retried, with_window
 
 from .pauses import paused, resumed
 from .retention import stays_for

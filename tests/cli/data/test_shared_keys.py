@@ -14,8 +14,7 @@ from swimring.admin.inspection.state_file import End, Header, StateLine, to_docu
 from swimring.cli.data.replacement import check_replacement
 from swimring.cli.data.state import import_states, read_export
 from swimring.codec import encode
-from swimring.state import StoredReminder
-from swimring.state.consumers import KEEP
+from swimring.state import KEEP, StoredReminder
 from tests.support.system.windows_pipes import open_as_on_windows
 
 

@@ -11,12 +11,12 @@ from swimring.identity import CallId, Fence
 from swimring.mux import encode
 from swimring.ownership.group_commit.change_feed import ChangeFeed, Changes
 from swimring.ownership.replication.backend import ReplicatedBackend
-from swimring.state import StoredReminder, WriteLog
+from swimring.state import SEND, WITHOUT_PROGRAM, StoredReminder, WriteLog
 from swimring.state.group_commit import MissingKeyLog
 from tests.support.state.one_key import open_key
 from tests.support.state.ownership_nodes import JOURNEY
 
-START = StoredReminder(name="a start", due=0)
+START = StoredReminder(name=SEND, due=0)
 
 SOON = JOURNEY / 10
 
@@ -242,7 +242,7 @@ async def test_a_commit_of_records_wakes_all_of_their_followers(cluster):
 def log_with(state):
     """Return the log of a key whose last commit has stored ``state``."""
     found = SimpleNamespace(state=state, reminders=(), is_deleted=not state)
-    return WriteLog(SimpleNamespace(sequence=1), found, state, lambda _name: False)
+    return WriteLog(SimpleNamespace(sequence=1), found, state, WITHOUT_PROGRAM)
 
 
 @pytest.mark.parametrize("unsaved", [b"1", b"9"])
@@ -265,7 +265,7 @@ def test_a_change_of_reminders_brings_no_deleted_key_back():
 def test_a_key_without_a_state_hands_off_only_its_starts():
     log = log_with(b"")
     assert log.take_final(lambda: b"a working state") is None
-    log.add_start(START)
+    log.stage(START)
     assert (log.take_final(lambda: b"a working state"), log.reminders) == (b"", (START,))
 
 
@@ -279,7 +279,7 @@ def test_no_undo_takes_along_what_another_handler_has_changed(change):
     elif change == "reminder":
         log.set_reminders(("a reminder",))
     elif change == "start":
-        log.add_start(START)
+        log.stage(START)
     refusal = log.refuse(lambda: b"7" if change == "working state" else b"6")
     assert refusal.is_undone == (change == "nothing")
 
@@ -294,7 +294,7 @@ def test_a_found_answer_is_committed_before_it_is_repeated_and_an_error_counts_a
 @pytest.mark.parametrize("write", ["write_reminders", "write_answers"])
 def test_a_start_is_not_stored_without_the_change_that_it_belongs_to(write):
     log = log_with(b"5")
-    log.add_start(START)
+    log.stage(START)
     getattr(log, write)()
     assert (log.begin_commit()[0], log.reminders) == (b"5", ())
     log.write(b"6")
@@ -315,10 +315,10 @@ def test_a_transaction_is_not_undone_for_the_refusal_of_a_commit_that_lacks_it()
 
 def test_a_missing_key_stores_its_starts_but_no_records():
     writes_of_records = []
-    log = MissingKeyLog(SimpleNamespace(sequence=0), None, b"", lambda _name: True)
+    log = MissingKeyLog(SimpleNamespace(sequence=0), None, b"", WITHOUT_PROGRAM)
     log.use_records(SimpleNamespace(write=lambda **how: writes_of_records.append(how)))
     log.begin_with(encode(None))
-    log.add_start(START)
+    log.stage(START)
     log.write(encode(None))
     assert (log.begin_commit(), log.reminders, writes_of_records) == ((b"", False), (START,), [])
     log.write(encode(5))

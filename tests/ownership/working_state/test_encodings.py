@@ -6,14 +6,14 @@ import pytest
 
 from swimring import LocalProtocolError, Service
 from swimring.ownership.working_state.working_state import WorkingState
-from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog
+from swimring.state import MAX_STATE_BYTES, NO_STATE, WITHOUT_PROGRAM, WriteLog
 
 LEASE = SimpleNamespace()
 
 
 def key_with(state):
     key = WorkingState(Service("pages").own_keys(bytes, replicas=0), "home", LEASE)
-    key.log = WriteLog(None, None, NO_STATE, lambda _name: False)
+    key.log = WriteLog(None, None, NO_STATE, WITHOUT_PROGRAM)
     key.assign(state)
     return key
 

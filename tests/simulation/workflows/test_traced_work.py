@@ -78,7 +78,7 @@ async def test_a_reminder_and_its_calls_link_to_the_span_that_has_set_it_on_a_no
     assert collector.only("carts/post", SpanKind.SERVER).context.trace_id == linked[0].context.trace_id != TRACE_ID
 
 
-async def test_a_run_that_a_write_starts_has_its_steps_its_failure_and_its_log_in_that_trace(cluster, caplog):
+async def test_a_run_that_a_write_staged_has_its_steps_its_failure_and_its_log_in_that_trace(cluster, caplog):
     tries = []
 
     class Meter(Instrument):

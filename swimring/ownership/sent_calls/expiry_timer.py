@@ -12,24 +12,18 @@ from contextlib import suppress
 from typing import Final
 
 from swimring.errors import SwimringError
+from swimring.ownership.activation.activation import Activation
 from swimring.ownership.turns.key_lock import in_turn
-from swimring.state import EXPIRY, SEND, Reminders, StoredReminder, delays_expiry, for_handlers, is_stub
-
-lazy from .activation import Activation
+from swimring.state import EXPIRY, SEND, Reminders, StoredReminder, delays_expiry, find_expiry_timer, kind_of
 
 _JUST_USED: Final = 1.0
 """Seconds after a use in which the commit of the last call may pass for that use, and so needs no timer."""
 
 
-def find_timer(reminders: Reminders) -> StoredReminder | None:
-    """Return the timer among the reminders of a key."""
-    return next((reminder for reminder in reminders if reminder.name == EXPIRY), None)
-
-
 def with_expiry_timer(key: Activation, reminders: Reminders) -> Reminders:
     """Return ``reminders`` with the timer that their commit needs, or without one."""
     limits = key.owned.limits
-    timer = find_timer(reminders)
+    timer = find_expiry_timer(reminders)
     others = reminders if timer is None else tuple(other for other in reminders if other is not timer)
     if limits.forget_after == math.inf or not (key.log.exists and key.log.is_usable):
         return others
@@ -38,7 +32,7 @@ def with_expiry_timer(key: Activation, reminders: Reminders) -> Reminders:
     if now < used_at + _JUST_USED and not any(other.name == SEND for other in others):
         return others
     due = used_at + limits.ignore_after
-    if due <= now and (delays_expiry(for_handlers(others)) or any(map(is_stub, others))):
+    if due <= now and _keeps_state(others):
         due = now + limits.ignore_after  # the end of a reminder is a use, so the key lives at least that long
     if timer is not None and now < timer.due <= due < timer.due + limits.grace / 2:
         return reminders
@@ -47,7 +41,7 @@ def with_expiry_timer(key: Activation, reminders: Reminders) -> Reminders:
 
 def is_timer_late(key: Activation) -> bool:
     """Return whether the key has a timer that the last use has outdated."""
-    timer = find_timer(key.log.reminders)
+    timer = find_expiry_timer(key.log.reminders)
     return timer is not None and timer.began is not None and key.used_at >= timer.began + key.owned.limits.grace / 2
 
 
@@ -70,9 +64,12 @@ async def expire_if_due(key: Activation) -> None:
                 key.note_deleted()
 
 
+def _keeps_state(reminders: Reminders) -> bool:
+    """Return whether work waits that the expiry of the state would lose."""
+    return delays_expiry(tuple([reminder for reminder in reminders if kind_of(reminder).delays_expiry]))
+
+
 def _has_expired(key: Activation) -> bool:
-    if find_timer(key.log.reminders) is None or key.is_in_use or delays_expiry(for_handlers(key.log.reminders)):
-        return False
-    if any(map(is_stub, key.log.reminders)):  # its calls are in records, which would end with the key
+    if find_expiry_timer(key.log.reminders) is None or key.is_in_use or _keeps_state(key.log.reminders):
         return False
     return key.table.context.boot_time() >= key.used_at + key.owned.limits.ignore_after
