@@ -175,7 +175,7 @@ def kind_of(entry: StoredReminder, kinds: KindsByName = WITHOUT_PROGRAM) -> Work
     kind = kinds[entry.name]
     if kind is SENT_CALL and is_stub(entry):
         return STUB
-    if kind is TIMER and is_consumer(entry):
+    if kind is TIMER and has_lane(entry):
         return CONSUMER
     return kind
 
@@ -185,8 +185,8 @@ def is_stub(entry: StoredReminder) -> bool:
     return entry.name == SEND and entry.id.startswith(STUB_PREFIX)
 
 
-def is_consumer(entry: StoredReminder) -> bool:
-    """Return whether an entry has the data of a `CONSUMER`, without decoding it."""
+def has_lane(entry: StoredReminder) -> bool:
+    """Return that column without the row, since each commit asks for it. It is True for the data of a consumer."""
     return entry.data.startswith(_ENCODED_TAG, 1)
 
 
