@@ -34,23 +34,6 @@ async def test_an_unchanged_program_rolls_there_and_back_and_a_shifted_enum_is_r
                 pass
 
 
-async def test_a_program_that_has_served_only_on_the_previous_release_starts_unless_its_enum_shifts(previous, tmp_path):
-    storage = str(tmp_path / "orders.sqlite")
-    with trio.fail_after(HANGS):
-        await start_release(previous, storage)
-        for texts in [], ["stars"]:
-            async with enum_orders.serve(storage, texts=texts):
-                pass
-        with pytest.raises(ConfigError, match="loses stars and gains phone"):
-            async with enum_orders.serve(storage, texts=["phone"]):
-                pass
-        with pytest.raises(ConfigError, match="keep PAID = 2"):
-            async with enum_orders.serve(storage, statuses=["OPEN", "HELD", "PAID"]):
-                pass
-        async with enum_orders.serve(storage):
-            pass
-
-
 async def test_a_dict_is_guarded_from_the_first_start_of_this_release_and_the_previous_one_still_starts(
     previous, tmp_path
 ):

@@ -47,10 +47,8 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize(
-    ("caller", "node", "calls"), [("today", "previous", 601), ("previous", "today", 601), ("today", "today", 4)]
-)
-async def test_only_two_processes_of_today_take_shortcuts(teams, previous, tmp_path, caller, node, calls):  # noqa: F811
+@pytest.mark.parametrize(("caller", "node"), [("today", "previous"), ("previous", "today")])
+async def test_both_releases_take_shortcuts(teams, previous, tmp_path, caller, node):  # noqa: F811
     def variables(release, team):
         files = {
             f"SWIMRING_TLS_{one.upper()}": str(getattr(teams[team], one)) for one in ("cert", "key", "ca", "access")
@@ -65,5 +63,5 @@ async def test_only_two_processes_of_today_take_shortcuts(teams, previous, tmp_p
         async with started(*run, cwd=tmp_path, environ=variables(node, "inventory")) as running:
             command = sys.executable, "-c", CALLER, await running.wait_address()
             done = await trio.run_process(command, cwd=tmp_path, env=variables(caller, "batch"), capture_stdout=True)
-    assert int(done.stdout) == calls
+    assert int(done.stdout) == 4
     assert "may not call" not in running.said

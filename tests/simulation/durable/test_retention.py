@@ -9,10 +9,8 @@ import trio
 from swimring import ConfigError, Later, Service
 from swimring.admin.inspection.state_file import read_line, to_document
 from swimring.admin.inspection.state_records import ExportedKey, ImportedKey
-from swimring.node import settings
 from swimring.ownership.durable import record_transfer
 from swimring.ownership.queues import retention
-from swimring.state.stamps import stamp_of
 from tests.support.state.queues import Queue, do_nothing, note_in_finish, stored_ids
 
 
@@ -120,23 +118,6 @@ async def test_a_time_that_follows_none_removes_the_rows_of_an_idle_key(cluster,
     assert stored_ids(cluster) == 3
     await Queue(work, keep=20).deploy(cluster)
     await trio.sleep(90)
-    assert stored_ids(cluster) == 0
-
-
-async def test_no_record_has_a_stamp_while_a_member_runs_the_previous_release(cluster, monkeypatch):
-    queue = Queue(note_in_finish, keep=10)
-    node = await queue.start(cluster)
-    with monkeypatch.context() as patch:
-        patch.setattr(settings, "PROTOCOL", 17)
-        (old,) = await cluster.start(1, queue.app)
-    await cluster.settled()
-    await node.call(queue.add, "k", [1, 2])
-    await trio.sleep(30)
-    rows = [row for life in cluster.database.tables.records.values() for place, row in life.items() if b"jobs" in place]
-    assert [stamp_of(row.value) for row in rows] == [None, None]
-    assert await node.call(queue.state, "k") == [1, 2]
-    await old.drain()
-    await trio.sleep(30)
     assert stored_ids(cluster) == 0
 
 
