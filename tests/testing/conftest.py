@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 
 from swimring.testing import SimulatedNetwork, open_simulated_network, run_simulation
+from swimring.testing.exploration.search import runs
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -24,3 +26,11 @@ def simulate() -> Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None
         run_simulation(main, seed=1)
 
     return run
+
+
+@pytest.fixture
+def short_recovery(monkeypatch, in_a_sweep):
+    """Idle seconds are most of the cost of a failed trial. Only the release check waits the full time after a fault."""
+    if not in_a_sweep:
+        trial_of = runs.Trial.of
+        monkeypatch.setattr(runs.Trial, "of", lambda *given: replace(trial_of(*given), recovers_within=5))

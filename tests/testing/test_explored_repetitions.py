@@ -7,16 +7,9 @@ import trio
 
 from swimring import DueRecord, Reminder, Request, Service, open_node
 from swimring.testing.exploration.search.faults import PointFault
-from tests.support.suite.explorations import script_of, start, summary_of, verdict_of
+from tests.support.suite.explorations import is_quiet, script_of, start, summary_of, verdict_of
 
 pytestmark = pytest.mark.slow
-
-
-def is_quiet(summary):
-    """Return whether trials were made, and the test has survived all of them."""
-    return bool(re.search(r"\b([1-9]\d*) of \1 (extra )?faults survived", summary)) and not re.search(
-        "(fails|warns) with|undecided, because", summary
-    )
 
 
 @pytest.mark.parametrize(
@@ -28,6 +21,8 @@ def is_quiet(summary):
         "leave at book+3 #1",
         "orphan at the reply of desk mark from book+2 #1",
         "break at the open stream of feed watch from mirror+2 #2 until call 2",
+        "race at the turn of classify+5 #1 with call 2",
+        "overtake at the call of shelf put from swimring #1 with call 2",
     ],
 )
 def test_the_text_of_a_fault_is_read_back(text):
@@ -196,6 +191,7 @@ def test_work_that_a_caller_leaves_half_done_is_not_repaired_by_the_trial():
     summary = summary_of(trips(), 2, only="orphan", is_strict=True)
     assert "fails with a caller that leaves, and then a crash" in summary
     assert "half done" in summary
+    assert "once=True and cancellable=False runs to its end" in summary
 
 
 def test_half_done_work_only_warns_if_the_test_counts_on_each_of_its_calls():

@@ -1,5 +1,6 @@
 """Explorations of rooms and web programs: an answer that the fault has made right is no bug."""
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Annotated
@@ -163,6 +164,35 @@ def test_a_change_that_is_confirmed_before_its_save_fails_although_its_stream_is
             assert await node.call(read, "list") == "milk"
 
     assert "fails with a crash" in summary_of(test, 20, only="crash")
+
+
+@pytest.mark.usefixtures("short_recovery")
+def test_a_report_shows_the_requests_with_the_detail_of_their_problems():
+    app = Service("tabs")
+    tabs = app.own_keys(int, durable=True)
+
+    @app.on("order", once=True)
+    async def order(request: Request, attempt: int) -> None:
+        tabs.of(request).state += 1
+
+    async def test(cluster):
+        web = FastAPI(lifespan=asgi.lifespan(app))
+        web.include_router(asgi.routes(order, any_key=True))
+        (node,) = await cluster.start(1, app, web=web)
+        url, headers = f"http://{node.web_address}/tabs/order?key=ada", {"Idempotency-Key": "4711"}
+        async with httpx.AsyncClient(trust_env=False, verify=False, timeout=60) as client:
+            for attempt in range(20):
+                with suppress(httpx.TransportError):
+                    response = await client.post(url, json={"attempt": attempt}, headers=headers)
+                    if not response.is_server_error:
+                        break
+                await trio.sleep(0.5)
+        assert response.is_success
+
+    summary = summary_of(test, only="crash after a commit")
+    assert "POST /tabs/order?key=ada with Idempotency-Key '4711': no answer" in summary
+    assert re.search(r"'4711': 400 .*other arguments", summary)
+    assert "only if its handler has once=True" in summary
 
 
 @pytest.mark.crashes_on_purpose

@@ -9,6 +9,9 @@ file gives it the function that does.
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from swimring.testing.world.runtime.task_gate import current_host
+
+from .branches import recording_branches
 from .durations_in_source import ArithmeticWatch
 from .logged_warnings import LoggedWarnings
 from .search.findings import Finding
@@ -20,6 +23,8 @@ from .trials import RunTest, TrialRun
 def run_trial(run_test: RunTest, trial: Trial) -> Run:
     """Run the test once."""
     running = TrialRun(trial)
+    if trial.records_branches:
+        return _run_with_branches(run_test, running)
     if not trial.is_further_behind:
         return running.result(run_test(running))
     # Also find out whether the program's code calculates with times. That makes the run slow, so few trials ask for it.
@@ -28,6 +33,21 @@ def run_trial(run_test: RunTest, trial: Trial) -> Run:
         errors = run_test(running)
     is_installed = bool(running.record.user_packages)  # the watch takes such a program for a library, and skips it
     return replace(running.result(errors), may_calculate_durations=is_installed or watch.may_calculate_durations)
+
+
+def _run_with_branches(run_test: RunTest, running: TrialRun) -> Run:
+    """Leave out the steps after the fault: a read of a damaged state may take a new branch, and has noticed nothing."""
+    script = running.trial.script
+    assert script is not None
+    held = script.passage_of(running.trial.faults[0]).step
+    assert held is not None
+
+    def is_wanted() -> bool:
+        return running.number <= held.number and current_host() is not None
+
+    with recording_branches(script.user_packages, is_wanted) as taken:
+        errors = run_test(running)
+    return replace(running.result(errors), branches=frozenset(taken))
 
 
 class ExploredTest:

@@ -1,9 +1,12 @@
 """Watch the web program of ``cluster.start(3, app, web=web)`` in an explored test.
 
 An exploration leaves the test's HTTP client alone: it cannot know which requests are safe to repeat. It learns at the
-server what a verdict needs: the error behind a status 500, and which WebSockets and event streams are open.
+server what a verdict needs: the error behind a status 500, and which WebSockets and event streams are open. It also
+records the last requests for the report.
 """
 
+import json
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final, Literal
@@ -13,7 +16,10 @@ lazy from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from swimring.testing.world.runtime.task_gate import current_host
 
+from .search.script import LoggedRequest
 lazy from .run_state import RunState
+
+_FIRST_ERROR: Final = 400
 
 
 @dataclass(slots=True, kw_only=True)
@@ -62,6 +68,9 @@ def watch_requests(run: RunState, web: ASGIApp) -> ASGIApp:
         await run.held_streams.cut_due()
         request = _Request(run=run)
         _current_request.set(request)
+        logged = _describe(scope)
+        if scope["type"] == "http" and run.ended is None:
+            run.record.requests.append(logged)
 
         async def watched_receive() -> Message:
             message = await receive()
@@ -78,6 +87,7 @@ def watch_requests(run: RunState, web: ASGIApp) -> ASGIApp:
                 run.held_streams.add(request)
             elif _is_last(message):
                 request.note_end("route")
+            _note_response(logged, message)
             await send(message)
 
         try:
@@ -91,6 +101,24 @@ def watch_requests(run: RunState, web: ASGIApp) -> ASGIApp:
             request.note_end("route")
 
     return serve
+
+
+def _describe(scope: Scope) -> LoggedRequest:
+    query = scope.get("query_string", b"").decode("latin-1")
+    target = f"{scope['path']}?{query}".removesuffix("?")
+    key = dict(scope["headers"]).get(b"idempotency-key")
+    return LoggedRequest(
+        label=f"{scope.get('method')} {target:.100}", idempotency_key=None if key is None else key.decode("latin-1")
+    )
+
+
+def _note_response(logged: LoggedRequest, message: Message) -> None:
+    """Keep the status, and the ``detail`` by which a problem of swimring or an error of FastAPI explains it."""
+    if message["type"] == "http.response.start":
+        logged.status = message["status"]
+    elif message["type"] == "http.response.body" and (logged.status or 0) >= _FIRST_ERROR:
+        with suppress(ValueError, LookupError, TypeError, RecursionError):  # the body may have any form
+            logged.detail = f"{json.loads(message['body'])['detail']!s:.300}"
 
 
 def _opens_stream(message: Message) -> bool:

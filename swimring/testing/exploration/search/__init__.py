@@ -45,7 +45,7 @@ Read in this order. The folder starts no simulation: `runs.RunTrial` is all that
 A *key* is an actor of swimring, and a *cast* is a call without a reply. A key *in memory* has state that is not saved.
 
 The code marks each named case with ``# case:``. They have tests in ``test_search_cases.py``,
-``test_explored_programs.py``, ``test_explored_web.py``, ``test_explored_keys.py``,
+``test_explored_programs.py``, ``test_explored_web.py``, ``test_explored_keys.py``, ``test_explored_work.py``,
 ``test_explored_repetitions.py`` and ``test_leaks_and_stamps.py``. The last column is for a usual search:
 
     wrong result    a crash makes the test fail, and the same waits without it do not        the test fails
@@ -66,6 +66,10 @@ The code marks each named case with ``# case:``. They have tests in ``test_searc
     slow poller     an overlap lasts until work in the background has seen it                the test fails
     stale cache     a read has overlapped a write, and is still old when it is asked again   the test fails
     late retry      a write comes between an idempotent write and its retry, which counts    the test fails
+    stale view      a consumer stores what it has read before an `await`, over a write       the test fails
+    noticed race    the same write makes it take a branch that neither order takes           undecided
+    two ways        a later write overtakes a sent call, and the final answers change        warns
+    lost for good   stored work swallows the error of a call, and no answer says so          the test fails
     left half done  a caller leaves for good, and only some later answers show its call      warns
     other order     an overlap gives the answers of the opposite order                       survived
     broken global   after an extra trial, the test fails even without a fault                no verdict

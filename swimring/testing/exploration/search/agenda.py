@@ -34,6 +34,7 @@ class Family(Enum):
     FAILED_CALLS =            "failed calls",            4.0,    False
     OVERLAPS =                "overlaps",                3.0,    False
     SLOW_OVERLAPS =           "slow overlaps",           1.5,    False
+    RACES =                   "races with stored work",  2.0,    False
     LATE_RETRIES =            "late retries",            1.5,    False
     DELAYS =                  "delays",                  1.5,    False
     SECOND_FAULTS =           "second faults",           1.5,    False
@@ -47,6 +48,7 @@ class Family(Enum):
     ABANDONED_CALLS =         "abandoned calls",         1.5,    True
     DEPARTURES =              "callers that leave",      1.5,    True
     OVERTAKEN_RETRIES =       "overtaken retries",       1.0,    True
+    OVERTAKEN_SENT_CALLS =    "overtaken sent calls",    1.5,    True
     OVERLAPS_ON_ONE_NODE =    "overlaps on one node",    1.5,    True
     CRASHES_BEFORE_COMMITS =  "crashes before commits",  1.0,    True
     CLOCKS =                  "clocks",                  1.5,    True

@@ -13,20 +13,34 @@ test needs no further assertion. The standard name of the property is atomicity.
 
 Half-done work only warns, since the program may intend it. But a test that also passes with the refused call has said
 what "sorry" means. If it fails because the same "sorry" follows a call that has run, no fallback explains that.
+
+Stored work has no caller to whom it could say "sorry". So a wrong result that lasts is a bug there, unless the work has
+stored its failure, and a later answer shows that by a word of its own, such as "failed".
 """
 
 from collections.abc import Hashable
-from typing import NamedTuple
+from dataclasses import replace
+from typing import Final, NamedTuple
 
-from .answers import unordered
+from .answers import COMMON_VALUES, shape, unordered
 from .faults import CALL, FAILED_OR_LATE, REPLY, Effect, Kind, PointFault
 from .kinds.passages import catches_errors
-from .runs import Run, RunTrial, Trial
+from .reports import fails_alike
+from .runs import LEASES_END_WITHIN, Run, RunTrial, Trial
 from .script import Caller, Script, Site, Step
 from .serial_orders import Outcome, outcome_of
 from .symptoms import has_left_program, reports_fault
 from .verdicts import Evidence, Judgement, Verdict, judge_run
 lazy from .judge import Judge
+
+_REPAIRED_WITHIN: Final = LEASES_END_WITHIN, 3 * 86_400.0
+"""Seconds in which a retry or a nightly job may repair a result."""
+_NO_WORDS: Final = COMMON_VALUES | {"#", "-#"}
+
+
+def fails_stored_work(fault: PointFault, script: Script) -> bool:
+    """Return whether ``fault`` fails one attempt of a call that a consumer, a reminder or a sent call makes."""
+    return fault.kind in {Kind.REFUSE, Kind.LOSE} and script.passage_of(fault).is_of_stored_work
 
 
 def failed_call(run: Run, script: Script) -> Site | None:
@@ -155,6 +169,22 @@ class Fallbacks:
         if comparison.denies_effect() and self._judge.judge(comparison.refusal).verdict is Verdict.SURVIVED:
             return judge_run(judgement.run, Evidence.DENIED_EFFECT)  # case: denied effect
         return judge_run(judgement.run, Evidence.HALF_DONE) if comparison.is_half_done() else None  # case: half done
+
+    def find_lost_work(self, run: Run) -> Judgement | None:
+        """Return the failure of ``run`` as certain, if stored work has left a wrong result in silence and for good."""
+        if run.hang or not fails_stored_work(run.fault, self._script):
+            return None
+        answers = self._run_trial(run.trial.prompted(self._script)).answers.values()
+        usual = [step.answer for step in self._script.steps.values()]
+        if shape(*(answer.value for answer in answers)) - shape(*usual) - _NO_WORDS:
+            return None
+        for gap in _REPAIRED_WITHIN:
+            later = self._run_trial(replace(run.trial, recovers_within=gap, deadline=run.trial.deadline + gap))
+            if not fails_alike(later, run):
+                return None
+            if later.timeline.longest_skip < gap / 4:  # with frequent timers, days are slow to simulate
+                break
+        return judge_run(run, Evidence.LOST_FOR_GOOD)  # case: lost for good
 
     def find_clean_fallback(self, run: Run) -> Site | None:
         """Return the call that a crash, partition, pause or freeze has failed, if a clean fallback has followed."""

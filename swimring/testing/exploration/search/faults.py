@@ -28,6 +28,7 @@ OPEN_STREAM: Final = "at the open stream of "
 OPENING: Final = "at the opening of "
 CLOCK: Final = "at the clock of "
 TURN: Final = "at the turn of "
+START: Final = "at the start of "
 
 
 class Kind(StrEnum):
@@ -56,6 +57,8 @@ class Kind(StrEnum):
     SKEW = auto()
     OVERLAP = auto()
     RETRY = auto()
+    RACE = auto()
+    OVERTAKE = auto()
 
 
 class Effect(Enum):
@@ -81,6 +84,8 @@ class Check(Enum):
     """Control runs, and then one with the clock further behind."""
     SERIAL_ORDERS = auto()
     """For a race of two steps: both are sent one after the other."""
+    EARLY_WRITE = auto()
+    """For a race of stored work with a step: that step is sent before the work, or after it."""
     LONGER_GAPS = auto()
     """For a step that is given up: its partner is sent ever later."""
     ALL_OR_NOTHING = auto()
@@ -107,7 +112,7 @@ class Traits(NamedTuple):
 _AWAIT: Final = "at (?!the )"
 """Matches "at pay+3". All other points that begin with "at" go on with "the", as "at the call of" does."""
 _IN_HANDLER: Final = f"{REPLY}|{_AWAIT}"
-_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPEN_STREAM}|{OPENING}|{CLOCK}|{TURN})(?:at|after|before) "
+_OF_HOST: Final = f"(?!{CALL}|{REPLY}|{STREAM}|{OPEN_STREAM}|{OPENING}|{CLOCK}|{TURN}|{START})(?:at|after|before) "
 """Matches the points at which a whole process can be hit: a line of the user, a commit, or the end of a handler."""
 _NUMBER: Final = "[1-9][0-9]{0,8}"
 _UNTIL: Final = f"(?: until call (?P<until>{_NUMBER}))?"
@@ -146,6 +151,10 @@ TRAITS: Final = {
                            harms_one_node=True),
     Kind.RETRY:     Traits("a lost reply and a late retry", REPLY, Effect.NO_ERROR, Check.SERIAL_ORDERS,
                            suffix=_PARTNER),
+    Kind.RACE:      Traits("a write amid stored work", f"{CALL}|{TURN}|{_IN_HANDLER}", Effect.NO_ERROR,
+                           Check.EARLY_WRITE, suffix=_PARTNER),
+    Kind.OVERTAKE:  Traits("a sent call that is overtaken", CALL, Effect.NO_ERROR, Check.EARLY_WRITE,
+                           suffix=_PARTNER, always_extra=True),
 }
 # fmt: on
 assert TRAITS.keys() == set(Kind)
@@ -168,7 +177,7 @@ class PointFault(NamedTuple):
     until: int = 0
     """The number of a later step that is to overtake the work which the fault holds back; 0 for none."""
     partner: int = 0
-    """The number of the step that is sent while an overlap holds another, or after that one is abandoned."""
+    """The number of the step that is sent while a race holds another or its work, or after that one is abandoned."""
     is_slow: bool = False
     """For an overlap, whether it lasts until work in the background, such as a poller, has run."""
     as_extra: bool = False
@@ -199,6 +208,11 @@ class PointFault(NamedTuple):
     def is_host_fault(self) -> bool:
         """Whether it is one of the `HOST_FAULTS`, and the test goes on calling. With `until`, the test is held."""
         return self.kind in HOST_FAULTS and not self.until
+
+    @property
+    def is_race(self) -> bool:
+        """Whether it only sends its partner early, and so breaks nothing that an error could report."""
+        return self.traits.check in {Check.SERIAL_ORDERS, Check.EARLY_WRITE}
 
     @property
     def words(self) -> str:

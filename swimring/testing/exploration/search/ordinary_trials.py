@@ -13,7 +13,7 @@ the user gets a warning about that call, and can silence it by naming the call i
 from collections.abc import Callable, Sequence
 
 from .agenda import Agenda
-from .fallbacks import Fallbacks
+from .fallbacks import Fallbacks, fails_stored_work
 from .faults import FAILED_OR_LATE, Faults, Kind, PointFault
 from .findings import AcceptedNames, Finding, Tally
 from .judge import Judge
@@ -71,6 +71,8 @@ class OrdinaryTrials:
             return None
         if site is None:
             return None if signature_of(run) in self.warnings else self._finding(failure, None, names)
+        if lost_work := self._fallbacks.find_lost_work(run):
+            return self._finding(lost_work, site, site.names)
         if site in self.warnings:
             return None
         # The call may also fail after it has taken effect. Work is half done if the fallback then undoes only a part.
@@ -85,7 +87,12 @@ class OrdinaryTrials:
         self.warnings[subject] = finding.as_warning()
         # After a delay, the refusal of a call whose error nothing catches may yet fail the test.
         is_delay = finding.run.fault.kind is Kind.DELAY
-        self._drop_failed_calls(lambda site: site == finding.site and (catches_errors(site) or not is_delay))
+        # So may that of a call of stored work, after any fault of another kind.
+        spares_stored_work = not fails_stored_work(finding.run.fault, self._script)
+        self._drop_failed_calls(
+            lambda site: site == finding.site and (catches_errors(site) or not is_delay),
+            spares_stored_work=spares_stored_work,
+        )
 
     def _finding(self, failure: Judgement, site: Site | None, names_to_accept: Sequence[str] = ()) -> Finding:
         report = report_on(failure, self._run_trial, self._script, names_to_accept)
@@ -94,10 +101,14 @@ class OrdinaryTrials:
     def _leave_out(self, name: str) -> None:
         self._accepted.count(name, self._drop_failed_calls(lambda site: name in site.names))
 
-    def _drop_failed_calls(self, is_wanted: Callable[[Site], bool]) -> list[PointFault]:
+    def _drop_failed_calls(
+        self, is_wanted: Callable[[Site], bool], *, spares_stored_work: bool = False
+    ) -> list[PointFault]:
         """Drop the trials that fail or delay a call at some sites, and return their faults. Crashes there stay."""
 
         def is_needless(fault: PointFault) -> bool:
+            if spares_stored_work and fails_stored_work(fault, self._script):
+                return False
             return fault.kind in FAILED_OR_LATE and is_wanted(self._script.passage_of(fault).site)
 
         return self._agenda.drop(is_needless)

@@ -11,7 +11,7 @@ before a trial, a run with a fault, reaches that call. If the test calls `pay` t
 """
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -26,6 +26,7 @@ lazy from .faults import PointFault
 
 NO_ANSWER: Final = "no answer"
 _LOOKS_AHEAD: Final = 3
+_MOST_REQUESTS: Final = 8
 _SLOWEST_OVERLAP: Final = 15.0
 """The most seconds for which a race holds a step back, so that work in the background can run."""
 
@@ -43,6 +44,10 @@ class Action(StrEnum):
     """It awaits anything else."""
     TURN = "turn"
     """It is about to ask for the turn of its key, by ``own.turn()``."""
+    FINISH = "finish"
+    """A consumer is about to do so, by ``finish()``."""
+    START = "start"
+    """The handler of a consumer or of a shared reminder is about to begin."""
     EXIT = "exit"
     """A task that has waited leaves the user's code."""
     SAVE = "save"
@@ -113,6 +118,8 @@ class Step:
     """Whether the database saves a key while the test waits for it."""
     may_follow: bool = False
     """Whether the source of its handler uses ``own.changes()``, so that it may wait for another call's write."""
+    outlasts_caller: bool = False
+    """Whether its handler has ``cancellable=False``."""
     answer: CallResult | None = None
     """For a stream, its items; None unless the test has read them all, with no other step in between."""
     answered_at: float = 0.0
@@ -171,6 +178,8 @@ class Site:
     """Whether it is the call with which the user's code begins to take a lock of `Locks`."""
     is_sent: bool = False
     """Whether swimring makes the call for an ``own.send``."""
+    target: Hashable = field(default=None, compare=False)
+    """The service and the key that are called there, or whose work starts there."""
     retried_key: Hashable = field(default=None, compare=False)
     """The key of a call with ``idempotent=True``, whose handler swimring runs again if the reply is lost."""
 
@@ -199,6 +208,10 @@ class Passage:
     """The seconds that a time limit of the service leaves."""
     is_in_background: bool = False
     """Whether the work there serves no call of the test, as a workflow's does. Only a script records that."""
+    is_of_stored_work: bool = False
+    """Whether a consumer, a reminder or the handler of a sent call passes it. Only a script records that."""
+    work_start: Passage | None = None
+    """The start of the consumer or reminder that passes it, unless that holds the turn of its key there."""
     stream: Step | None = None
     """The stream that the main task of the test has opened last, while its block runs."""
 
@@ -218,7 +231,20 @@ class LoggedCall:
     """The number of the last call that the test had begun."""
     handler: tuple[str, str] = "", ""
     key: Hashable = None
+    is_sent: bool = False
     outcome: str = NO_ANSWER
+
+
+@dataclass(slots=True, kw_only=True)
+class LoggedRequest:
+    """An HTTP request to the program of ``web=``, as a report shows it."""
+
+    label: str
+    """Its method, path and query."""
+    idempotency_key: str | None
+    status: int | None = None
+    detail: str = ""
+    """What the body of an error says about it."""
 
 
 @dataclass(slots=True)
@@ -232,6 +258,8 @@ class Script:
     passed: Counter[str] = field(default_factory=Counter)
     """How often each point was passed."""
     calls: list[LoggedCall] = field(default_factory=list)
+    requests: deque[LoggedRequest] = field(default_factory=lambda: deque(maxlen=_MOST_REQUESTS))
+    """The latest HTTP requests."""
     failed_calls: list[tuple[Site, type[BaseException]]] = field(default_factory=list)
     """The calls between services that have failed, each with the class of its error."""
     failed_work: dict[str, float] = field(default_factory=dict)
@@ -296,6 +324,10 @@ class Script:
     def up_to(self, passage: Passage) -> list[Passage]:
         """Return the passages before ``passage``, the latest first."""
         return [*takewhile(lambda earlier: earlier is not passage, self.passages.values())][::-1]
+
+    def earlier_in_work(self, passage: Passage) -> list[Passage]:
+        """Return the passages before ``passage`` that have its `Passage.work_start`."""
+        return [earlier for earlier in self.up_to(passage) if earlier.work_start is passage.work_start]
 
     def following(self, step: Step) -> list[Step]:
         """Return the next three calls of the test's main task; none if another task makes ``step``."""

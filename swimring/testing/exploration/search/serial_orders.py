@@ -20,7 +20,7 @@ run, which makes the same calls a little later and with other random numbers: wh
 """
 
 import itertools
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -57,6 +57,30 @@ def failing_line_in(outcome: Outcome) -> object:
     """Return the line at which the test has failed; None if it has not."""
     failure = outcome[FAILURE]
     return failure[0] if isinstance(failure, list) else None
+
+
+def differences(found: Outcome, usual: Outcome, run_shifted: Callable[[], Outcome]) -> set[Hashable]:
+    """Return the calls whose answers differ, apart from values that change if the run of ``usual`` is shifted."""
+    different = {
+        step_id for step_id in found.keys() & usual.keys() if unordered(found[step_id]) != unordered(usual[step_id])
+    }
+    if not different:
+        return different  # this saves the shifted run
+    shifted = run_shifted()
+    # Values that both runs have are stable. All others are blanked: if the seat is 7 in both, and the ticket is
+    # "x3" in one and "k9" in the other, [7, "x3"] is compared as [7, ""].
+    stable = leaves(*usual.values()) & leaves(*shifted.values())
+
+    def blurred(answer: object) -> object:
+        return unordered(answer, lambda leaf: leaf if leaf in stable else "")
+
+    truly_different = set()
+    for step_id in different:
+        # If the answer changes with the shift even after the blanking, as a list of random length does, ignore it.
+        has_stable_form = blurred(usual[step_id]) == blurred(shifted.get(step_id))
+        if has_stable_form and blurred(found[step_id]) != blurred(usual[step_id]):
+            truly_different.add(step_id)
+    return truly_different
 
 
 class SerialOrders:
@@ -200,27 +224,7 @@ class SerialOrders:
 
     def _differences(self, order: Serial, found: Outcome) -> set[Hashable]:
         """Return the calls whose answers differ in ``order``, apart from values such as ids and times."""
-        usual = self._outcome(order)
-        different = {
-            step_id for step_id in found.keys() & usual.keys() if unordered(found[step_id]) != unordered(usual[step_id])
-        }
-        if not different:
-            return different  # this saves the shifted run
-        shifted = self._outcome(order._replace(is_shifted=True))
-        # Values that both runs have are stable. All others are blanked: if the seat is 7 in both, and the ticket is
-        # "x3" in one and "k9" in the other, [7, "x3"] is compared as [7, ""].
-        stable = leaves(*usual.values()) & leaves(*shifted.values())
-
-        def blurred(answer: object) -> object:
-            return unordered(answer, lambda leaf: leaf if leaf in stable else "")
-
-        truly_different = set()
-        for step_id in different:
-            # If the answer changes with the shift even after the blanking, as a list of random length does, ignore it.
-            has_stable_form = blurred(usual[step_id]) == blurred(shifted.get(step_id))
-            if has_stable_form and blurred(found[step_id]) != blurred(usual[step_id]):
-                truly_different.add(step_id)
-        return truly_different
+        return differences(found, self._outcome(order), lambda: self._outcome(order._replace(is_shifted=True)))
 
     def _outcome(self, order: Serial) -> Outcome:
         if order not in self._outcomes:

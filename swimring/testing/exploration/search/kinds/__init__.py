@@ -12,6 +12,7 @@ from swimring.testing.exploration.search.script import Script
 
 from .calls import Abandon, Break, Cancel, Clog, Defer, Delay, Leave, Lose, Mute, Orphan, Outage, Refuse
 from .clocks import Skew
+from .early_writes import Overtake, Race
 from .hosts import Blackout, Crash, Drain, Freeze, Partition, Pause, Roll, Stall
 from .overlaps import Overlap, Retry
 from .passages import ranked_passages
@@ -22,7 +23,7 @@ __all__ = ["KINDS", "agenda_for", "candidates_of"]
 _IN_ORDER: Final[tuple[TrialKind, ...]] = (
     *(Crash(), Partition(), Pause(), Freeze(), Drain(), Stall(), Blackout(), Roll()),
     *(Delay(), Defer(), Refuse(), Outage(), Lose(), Break(), Mute(), Clog()),
-    *(Cancel(), Abandon(), Leave(), Orphan(), Skew(), Overlap(), Retry()),
+    *(Cancel(), Abandon(), Leave(), Orphan(), Skew(), Overlap(), Retry(), Race(), Overtake()),
 )
 """Of two trials in one queue that are equally likely and begin at one point, the earlier kind goes first."""
 KINDS: Final = {trial_kind.kind: trial_kind for trial_kind in _IN_ORDER}
@@ -36,7 +37,8 @@ def candidates_of(script: Script) -> Iterator[Candidate]:
             for candidate in trial_kind.trials_at(passage, script):
                 # A greater tier is less likely, so the kind and the passage can each demote a trial.
                 yield candidate._replace(tier=max(candidate.tier, best_tier))
-    yield from Overlap.trials_of(script)
+    for trial_kind in KINDS.values():
+        yield from trial_kind.trials_of(script)
 
 
 def agenda_for(script: Script) -> Agenda:

@@ -29,9 +29,7 @@ class Overlap(TrialKind):
     kind = Kind.OVERLAP
     family = Family.OVERLAPS
 
-    @staticmethod
-    def trials_of(script: Script) -> Iterator[Candidate]:
-        """Yield all overlaps. This replaces `trials_at`, since the tier of an overlap depends on the earlier ones."""
+    def trials_of(self, script: Script) -> Iterator[Candidate]:
         of_work = {overlap: tier for tier, overlap in _races_of_work(script)}
         for overlap, tier in of_work.items():
             yield Candidate(Family.SLOW_OVERLAPS, tier, (overlap,))

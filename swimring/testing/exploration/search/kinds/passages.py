@@ -17,7 +17,9 @@ from swimring.testing.exploration.search.script import AWAITS, Action, Caller, P
 MOST_PASSAGES: Final = 2
 """A point gets faults the first and the second time that it is passed. A loop would otherwise take the budget."""
 CLOCK_READS: Final = frozenset({Action.CLOCK, Action.STAMP})
-_RANKED_APART: Final = frozenset({Action.SAVE, Action.OPENING, Action.OPEN_STREAM, Action.TURN, *CLOCK_READS})
+_RANKED_APART: Final = frozenset(
+    {Action.SAVE, Action.OPENING, Action.OPEN_STREAM, Action.TURN, Action.FINISH, Action.START, *CLOCK_READS}
+)
 """The places at which no ranked ordinary trial begins. Their passages must not change the ranks of their neighbours."""
 _BEFORE_COMMIT: Final = 0
 _USUAL_RANK: Final = 2

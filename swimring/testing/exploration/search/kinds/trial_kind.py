@@ -22,6 +22,10 @@ class TrialKind:
         """Return the trials of this kind that begin at ``passage``."""
         return ()
 
+    def trials_of(self, script: Script) -> Iterable[Candidate]:
+        """Return all trials of a kind that has no `trials_at`, since each of its trials depends on the earlier ones."""
+        return ()
+
     def follow_up(self, judgement: Judgement, script: Script, agenda: Agenda) -> None:
         """Add the trials that an ordinary trial suggests, which has had a single fault and has not failed."""
         fault = judgement.run.fault
