@@ -19,9 +19,11 @@ from swimring.ownership.activation.activation import Activation
 from swimring.ownership.leases.open_records import OpenRecords
 from swimring.service.keys.links import Link, delete_links, read_link, span_of_links
 from swimring.state import Point, place_of, read_place, span_of
-from swimring.state.consumers import DONE, LINKS, PAUSES, SHARES_STAMP_FOR
+from swimring.state.consumers import DONE, LINKS, PAUSES
 from swimring.state.records import combine
 from swimring.state.stamps import UNIQUE_SIZE, Stamp, split_stamp, with_stamp
+
+from .retention import note_passed
 
 BATCH_BYTES: Final = 256 * 1024
 """A read ends with the record that reaches this sum, so a batch fits into a call."""
@@ -59,8 +61,6 @@ class Backlog:
         """Those of the last read."""
         self._linked: list[str] | None = None
         """The origins of the last records that the handler got of that read."""
-        self._last_stamp = 0, -1
-        """When a finished record was last stamped, and the id of the last finished one."""
 
     @property
     def done(self) -> int:
@@ -84,18 +84,17 @@ class Backlog:
 
     # ---------------------------------------------------------------------------------------------------------- reading
 
-    async def read(self, window: int) -> list[Waiting]:
+    async def read(self, window: int, *, most: int) -> list[Waiting]:
         """Return the next records up to the id ``window``. They do not depend on how much one statement returns."""
         records, name, done = self.records, self.name, self.done
         self._read, self._followed_to = {}, None
-        most = self.consumer.window
-        window = min(window, done + most)  # a deploy may have lowered ``batch=``
+        window = min(window, done + self.consumer.window)  # a deploy may have lowered ``batch=``
         records.log.keep_recent()
         if LINKS + name in records.log.committed.last_ids:
             await self._read_links(window)
         span = span_of(name, after=done, before=window + 1, limit=most)
         start, size = records.acknowledged, 0
-        while done < window and size < BATCH_BYTES:
+        while done < window and size < BATCH_BYTES and len(self._read) < most:
             recent = records.log.start_for(name, span)
             if recent.life == start.life and recent.lacks(name, span):  # as `read`, without a pass of the event loop
                 items, edge = combine(name, span, (), None, recent, records.acknowledged)
@@ -107,7 +106,7 @@ class Backlog:
                     size += len(stored)
             if edge is None or edge >= place_of(name, window):
                 break
-            span = span.behind(edge, limit=most)
+            span = span.behind(edge, limit=most - len(self._read))
         self._followed_to = start if self._read else None
         return [*self._read.values()]
 
@@ -200,7 +199,10 @@ class Backlog:
     def move_cursor(self, done: int, finished: Sequence[Waiting]) -> None:
         """Move the cursor to the id ``done``, and let the time of ``keep=`` begin for the records ``finished``."""
         keep = self.declared.keep
-        if keep is not None:
+        if keep == 0:
+            note_passed(self.records, self.name, done)
+        # With ``keep=0`` the cursor hides a record, but release 0.18 would show one that lacks the stamp.
+        if keep or (keep == 0 and self.records.protocol < PROTOCOL_19):
             self._stamp(finished)
         if keep in {None, math.inf}:
             self.records.note_unkept(self.name)
@@ -215,12 +217,6 @@ class Backlog:
         self.follow_deletions()
         unwritten = log.written.edits_until(log.last)
         now = records.wall_ms()
-        may_share = self.declared.keep == 0 and records.protocol >= PROTOCOL_19
-        stamped_at, previous = self._last_stamp
         for number, stamp, value, place in finished:
             if place in self._read and place not in unwritten:
-                if not (may_share and number == previous + 1 and now < stamped_at + SHARES_STAMP_FOR):
-                    log.tend(self.name, number, with_stamp(stamp._replace(kept_from=now), value))
-                    stamped_at = now
-                previous = number
-        self._last_stamp = stamped_at, previous
+                log.tend(self.name, number, with_stamp(stamp._replace(kept_from=now), value))

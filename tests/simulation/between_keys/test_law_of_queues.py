@@ -1,19 +1,22 @@
 """The law of queues: under any faults, each acknowledged record is consumed in order, and its effects count once.
 
 The seed draws the faults, and what each run of the handler does: it fails, waits, or raises `Later`, before or after
-its call with ``once=True`` and inside or behind its ``finish()``. Appends and deletions go on meanwhile.
+its call with ``once=True`` and inside or behind its ``finish()``. Appends and deletions go on meanwhile, and each
+key has a second queue and a timer. Under orderly faults, no record that its consumer has finished comes again.
 """
 
 import random
 from collections import Counter, defaultdict
 
+import pytest
 import trio
 
-from swimring import Later
+from swimring import Later, Request
 from tests.support.state.queues import Queue
 
 KEYS = ["a", "b"]
 FAULTS = ["crash", "drain", "pause", "partition", "storage", "failing storage"]
+ORDERLY = ["drain", "join", "replace", "weight"]
 
 
 class Unlucky(Exception):
@@ -30,11 +33,13 @@ class Judge:
         """By key, the value of each record that the handler has got, by its id and in the order of their arrival."""
         self.left = set()
         """The records for which a handler has reached the end of its ``finish()``, or has returned."""
-        self.finishing, self.doomed = set(), set()
+        self.finished, self.repeated, self.doomed = set(), [], set()
         self.failures, self.call_ids, self.broken = Counter(), {}, []
 
     def check(self, key, record, first):
         name = key, record.id
+        if name in self.finished:
+            self.repeated.append(name)
         for earlier in self.begun[key]:
             if earlier < first and (key, earlier) not in self.left | self.doomed:
                 self.broken.append(f"{name} has begun before the end of {earlier}")
@@ -62,6 +67,7 @@ class Judge:
             self.failures.update(names)
             raise
         self.left.update(names)
+        self.finished.update(names)
 
     async def work(self, queue, request, due, records):
         key, values = request.key, [record.value for record in records]
@@ -79,18 +85,56 @@ class Judge:
             await request.own.send(queue.count, f"sent {key}", values)
             await self.stumble()
             self.left.update((key, record.id) for record in records)
+        self.finished.update((key, record.id) for record in records)
         await self.stumble()
 
 
-async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed):
+class Neighbours:
+    """A second queue and a timer in the same keys. The consumer makes no call, so its cursor rides on other commits."""
+
+    def __init__(self, queue, seed):
+        rng, keys = random.Random(seed), queue.keys
+        notes = keys.records("notes", int, keep=rng.choice([None, 0, 1000]))
+        self.acknowledged, self.finished, self.ticks = set(), defaultdict(list), Counter()
+
+        @queue.app.on("note", once=True, pure=seed % 2 == 0)
+        async def note(request: Request, value: int) -> None:
+            notes.of(request).append(value)
+            await keys.of(request).remind("timer", after=0.1)
+
+        @notes.consume()
+        async def take_note(request, record):
+            await trio.sleep(rng.choice([0, 0, 0.01, 0.3, 3]) if record.value % 2 else 0)
+            self.finished[request.key].append((record.id, record.value))
+
+        @keys.on_reminder("timer", once=seed % 3 == 0)
+        async def timer(request, reminder):
+            await trio.sleep(rng.choice([0, 0.2, 1.5]))
+            self.ticks[request.key] += 1
+
+        self.note = note
+
+    def check(self, *, is_orderly):
+        assert self.acknowledged <= {value for finished in self.finished.values() for _, value in finished}
+        for key, finished in self.finished.items():
+            ids = [number for number, _ in (finished if is_orderly else dict.fromkeys(finished))]
+            assert ids == [*range(1, len(ids) + 1)]
+            assert self.ticks[key]
+
+
+@pytest.mark.parametrize("faults", [FAULTS, ORDERLY], ids=["any", "orderly"])
+async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed, faults):
     mode = ["single", "batch", "single", "named batch"][seed % 4]
     judge, rng = Judge(seed, mode), random.Random(seed)
     queue = Queue(judge, retry=[0.1, 1], batch=mode != "single", keep=rng.choice([None, 0, 1000]))
+    neighbours = Neighbours(queue, seed)
     await queue.start(cluster, 3)
     acknowledged = defaultdict(set)
 
     async def append_or_delete(node, number):
         key = rng.choice(KEYS)
+        await node.call(neighbours.note, key, number)
+        neighbours.acknowledged.add(number)
         # A batch that loses a record would make another call, which is refused unless each record names its own.
         if mode != "batch" and rng.random() < 0.2:
             doomed = max(judge.begun[key], default=0) + rng.randrange(3)
@@ -102,13 +146,15 @@ async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed):
             acknowledged[key].update(values)
 
     async with cluster.load(append_or_delete, rate=1.5):
-        await cluster.random_faults(30, kinds=FAULTS)
+        await cluster.random_faults(30, kinds=faults)
     judge.is_calm = True
     await trio.sleep(4)  # the last `Later` is over, whose consumer would count as paused
     await cluster.settled(consumers=True, sent_calls=True)
 
     node = cluster.awake[0].node
     assert judge.broken == []
+    assert judge.repeated == [] or faults is not ORDERLY
+    neighbours.check(is_orderly=faults is ORDERLY)
     assert len(judge.call_ids) == sum(map(len, judge.begun.values())) > 0
     for key in KEYS:
         begun = judge.begun[key]
