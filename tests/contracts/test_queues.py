@@ -66,6 +66,25 @@ async def test_a_new_node_consumes_what_waits_in_order_and_once(open_node_of, ba
         assert await node.call(queue.waiting, "k") == 0
 
 
+async def test_backlogs_are_listed_by_prefix_without_opening_their_keys(open_node_of):
+    async def put_off(queue, request, record):
+        raise Later(after=3600)
+
+    queue = Queue(put_off, keep=3600)
+    async with open_node_of(queue) as (node,):
+        for key in "a/2", b"a/\xff", "a0", "a/empty":
+            await queue.run(node, lambda _, jobs: jobs.pause(), key)
+        for key, values in ("a/1", [1]), ("a/2", [1, 2]), (b"a/\xff", [1, 2, 3]), ("a0", [1]):
+            await node.call(queue.add, key, values)
+        await node.call(queue.count, "a/idle", [1])
+        while not [each async for each in node.backlogs(queue.jobs, prefix="a/1") if each.status == "later"]:
+            pass  # each query waits for the database, and so does the commit of that `Later`
+    async with open_node_of(queue) as (node,):
+        listed = [(each.key, each.count, each.status) async for each in node.backlogs(queue.jobs, prefix="a/")]
+        assert listed == [("a/1", 1, "later"), ("a/2", 2, "paused"), (b"a/\xff", 3, "paused")]
+        assert node.ownership_statistics().scopes == 0
+
+
 async def test_a_lower_time_hides_and_removes_the_stored_records(open_node_of, monkeypatch):
     monkeypatch.setattr(retention, "STAYS_FOR", 0.0)
     monkeypatch.setattr(retention, "_LEAST_PAUSE", 0.05)

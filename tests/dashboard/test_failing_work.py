@@ -1,4 +1,4 @@
-"""Stored work that fails stays on the page, in a real Chromium: on PostgreSQL, with an access file, behind a proxy."""
+"""Queues and failing work are on the page, in a real Chromium: on PostgreSQL, with an access file, behind a proxy."""
 
 import getpass
 import json
@@ -102,8 +102,8 @@ class Office:
         assert status == 0, (said, complaint)
         return said
 
-    async def run_offered(self, words):
-        _, *arguments = shlex.split(await self.engineer.sees("#commands code", words))
+    async def run_offered(self, words, card="commands"):
+        _, *arguments = shlex.split(await self.engineer.sees(f"#{card} code", words))
         await self.run(*arguments)
 
     def keys_of_birch(self):
@@ -178,3 +178,46 @@ async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_l
         await engineer.opens("#/overview")
         await engineer.sees("[data-check=sent]")
         await browser.until("return !document.querySelector('[data-check=reminders]')")
+
+
+async def test_healthy_paused_and_closed_queues_are_shown_and_each_offered_command_works(tmp_path):
+    async with open_office(tmp_path) as (office, engineer):
+        slow, single, batch, *others = list(office.keys_of_birch())[:29]
+        await office.mesh.call(post.write, slow, 900, "scans")
+        await engineer.sees("#longest-queues [data-label=Status]", "due")
+        await engineer.sees("#all-well", "All is well")
+        await engineer.clicks("#longest-queues a", slow)
+        await engineer.sees("#queues", "records wait, the oldest for")
+        await office.run_offered("state pause")
+        await engineer.opens("#/overview")
+        await engineer.sees("#longest-queues [data-label=Status]", "paused")
+        await engineer.sees("#queue-totals [data-label='Paused keys']", "1")
+        await engineer.sees("#all-well", "All is well")
+
+        for count, key in enumerate(others, start=20):
+            await office.mesh.call(post.write, key, count)
+        await office.mesh.call(post.write, single, 12)
+        await office.mesh.call(post.write, batch, 12, "bundles")
+        await engineer.sees("[data-check=queues] summary", "17 more, and 8 that are not listed")
+        await engineer.sees("[data-check=queues] li:first-child", f"key {others[-1]} of post: its queue letters has 45")
+        await engineer.sees("#queues-gap", "19 shorter queues")
+        await engineer.checks_looks("queues")
+
+        await office.run("config", "set", "reminders", "paused")
+        await office.run("cordon", "birch")  # its keys close, and a paused node opens none
+        await engineer.opens(f"#/key?service=post&key={single}")
+        await engineer.sees("#queues", "12 records wait")
+        await engineer.enters_token()
+        await engineer.sees("#failing", "ConnectionError: MARK server")
+        assert await engineer.sees("#tried [data-label=Value]") == '"MARK letter 1"'
+        await office.run_offered("--drop")
+        await engineer.opens(f"#/key?service=post&key={batch}")
+        await engineer.sees("#tried", "bundles 12")
+        assert "--drop" not in await engineer.sees("#commands")
+        await engineer.checks_looks("batch")
+        await office.run_offered("--record 5", "tried")
+        await engineer.opens(f"#/key?service=post&key={slow}")
+        await engineer.sees("#queues", "until the queue is resumed")
+        await office.run_offered("state resume")
+        (due,) = (await swimring_json("state", "due", "--prefix", slow, *office.where))["due"][-1:]
+        assert (due["name"], due["oldest_key"]) == ("scans", slow)

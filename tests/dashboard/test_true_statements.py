@@ -122,10 +122,9 @@ async def test_a_list_of_running_calls_says_where_it_is_cut_and_when_it_was_read
         await engineer.sees("#tile-rate-more", "101 in flight")
         await site.browser.run(CLICK, "#run button")
         assert (await engineer.sees("#running .note", "read at")).startswith("100 calls on 1 of 1 nodes")
-        await engineer.sees("#running .gap", "amber: any running calls beyond the oldest 100")
+        await engineer.sees("#running .gap", "Not shown: 1 younger calls")
         await engineer.opens("#/handler?service=bank&handler=queue")
-        await engineer.sees("#calls .gap", "80 younger calls")
-        await engineer.sees("#detail > .gap", "beyond the oldest 100")
+        await engineer.sees("#calls .gap", "81 younger calls")
         nursery.cancel_scope.cancel()
 
 
@@ -189,6 +188,10 @@ async def test_a_handler_that_has_outlasted_its_caller_is_marked(tmp_path):
         await engineer.sees("#tile-rate-more", "1 in flight")
         await site.list_running_calls()
         await engineer.sees("#running .call .warn", "has no caller")
+        await engineer.clicks("#running a", "hang")
+        assert await engineer.sees("#calls [data-label=Caller]") == "has no caller"
+        await engineer.clicks("#calls a", "ada")
+        assert await engineer.sees("#turn [data-label=Caller]") == "has no caller"
 
 
 async def test_holding_enter_confirms_no_order_and_a_forgotten_token_is_gone_from_its_dialog(tmp_path):

@@ -4,7 +4,7 @@
 import logging
 import math
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 
 import psycopg
 import pytest
@@ -19,6 +19,7 @@ from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD, find_pooler
 from tests.support.databases.schema_samples import SAMPLES
 from tests.support.state.durable_counters import DurableCounters
+from tests.support.state.queues import Queue, do_nothing
 from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.slow
@@ -223,3 +224,32 @@ async def test_a_scan_for_deleted_rows_gets_its_index_and_reads_no_others(kind, 
         page = await storage.scan("counter", Ended(deleted_for=0), contents=True)
     assert ([row.key for row in page.rows], page.after) == ([deleted.key], None)
     assert (sum(steps) if kind == "sqlite" else postgres.rows_read(database) - before) < 1_000
+
+
+@pytest.mark.release
+async def test_a_query_for_backlogs_takes_no_longer_among_many_idle_keys(postgres):
+    queue = Queue(do_nothing)
+    copy_idle = """INSERT INTO swimring_states SELECT cluster, service, convert_to(number || '/idle', 'UTF8'), fence,
+        owner, sequence, present, used, due, content FROM swimring_states, generate_series(2, %s) AS number
+        WHERE key = 'idle'"""
+
+    async def fill(keys):
+        database = postgres.new_database()
+        (node,) = await stack.enter_async_context(open_nodes(1, queue.app, storage=postgres.url(database), paused=True))
+        await node.call(queue.count, "idle", [1])
+        await node.call_many(queue.add, [f"{number}/busy" for number in range(100)], [1, 2])
+        postgres.execute(copy_idle, [keys - 100], database=database)
+        postgres.execute("ANALYZE", database=database)
+        return node
+
+    async def seconds_of(node):
+        began = trio.current_time()
+        assert len([each async for each in node.backlogs(queue.jobs)]) == 100
+        return trio.current_time() - began
+
+    async with AsyncExitStack() as stack:
+        small, large = await fill(1_000), await fill(100_000)
+        times = [(await seconds_of(small), await seconds_of(large)) for _ in range(20)]
+    among_few, among_many = map(min, zip(*times, strict=True))
+    print(f"{among_few * 1e3:.1f} ms among 1,000 keys, {among_many * 1e3:.1f} ms among 100,000")  # noqa: T201 - the figure
+    assert among_many <= 2 * among_few

@@ -81,32 +81,32 @@ class StoredWork:
         self.reminders: Final = list({(row.ns, row.key, row.name, row.id): row for row in reminders}.values())
         lines = [line for part in self._parts for line in part.lines]
         lines += [line for report in reports for line in report.sent_calls.lines]  # those of the owners count
-        self._lines = list({line.identity: line for line in lines}.values())
-        read = {service: is_whole for part in self._parts for service, is_whole in part.read.items()}
-        self._unread = sorted({service for part in self._parts for service in part.durable} - read.keys())
+        self.lines: Final = list({line.identity: line for line in lines}.values())
+        read = {
+            service: is_whole and not part.unlisted_reminders
+            for part in self._parts
+            for service, is_whole in part.read.items()
+        }
+        self.unread: Final = sorted({service for part in self._parts for service in part.durable} - read.keys())
+        """The services whose rows were not read."""
         self.partly_read: Final = sorted(service for service, is_whole in read.items() if not is_whole)
-        """The services with more due rows than a report reads."""
+        """The services with more due rows than a report reads or lists."""
 
     def findings(self, *, for_operator: bool) -> Iterator[Finding]:
         """Yield the findings. Only those ``for_operator`` quote errors, which may hold users' data."""
         writer = _Writer(for_operator=for_operator)
         yield from self._of_reminders(writer)
         yield from self._of_lines(writer)
-        for service in self._unread:
+        for service in self.unread:
             yield unchecked(service, "its rows in the database were not read")
 
     def _of_reminders(self, writer: _Writer) -> Iterator[Finding]:
         for report in self._reports:
             part = report.failing_work
-            if part is None:  # a node of release 0.17 only counts them
-                if parked := report.ownership.parked_reminders:
-                    found = f"{parked:,} parked, which `swimring calls --parked` lists"
-                    yield _finding("parked", BAD, report.name, found)
-            elif part.unlisted_reminders or part.unlisted_keys:
-                found = f"it does not list {part.unlisted_reminders:,} more reminders of these keys"
-                found += f", and {part.unlisted_keys:,} more keys with failing reminders or long queues"
+            if part is not None and (unlisted := part.unlisted_reminders + part.unlisted_keys):
+                found = f"it does not list {unlisted:,} more failing reminders or long queues"
                 yield _finding("reminders", WARN, report.name, found)
-        for row in sorted(self.reminders, key=lambda row: (-row.failures, row.ns, row.key)):
+        for row in sorted(filter(_needs_operator, self.reminders), key=_worst_first):
             found = writer.describe_reminder(row) if row.queue is None else writer.describe_queue(row, row.queue)
             if row.is_parked:
                 yield writer.about_key("parked", BAD, row, found)
@@ -128,9 +128,20 @@ class StoredWork:
                 found = f"it does not list {sent.unlisted_lines:,} more receivers of these keys"
                 found += f", and {sent.unlisted_senders:,} keys whose calls are younger"
                 yield _finding("sent", WARN, report.name, found)
-        for line in sorted(filter(is_troubled, self._lines), key=lambda line: -line.age):
+        for line in sorted(filter(is_troubled, self.lines), key=lambda line: -line.age):
             verdict = BAD if line.failures and line.age >= LONG_WAIT else WARN
             yield writer.about_key("sent", verdict, line, writer.describe_line(line))
+
+
+def _needs_operator(row: ReminderRow) -> bool:
+    """Return False for a paused queue, whatever has failed before its pause, unless its records have no consumer."""
+    queue = row.queue
+    return queue is None or not queue.is_paused or (queue.waiting > 0 and not queue.has_consumer)
+
+
+def _worst_first(row: ReminderRow) -> tuple[bool, int, int, str, str]:
+    waiting = 0 if row.queue is None else row.queue.waiting
+    return not (row.failures or row.error), -waiting, -row.failures, row.ns, row.key
 
 
 def _recency(row: ReminderRow) -> tuple[int, float]:

@@ -94,12 +94,15 @@ def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str
 
 def describe_running(calls: Iterable[RunningCall], of: Mapping[str, Any]) -> list[builtin_api.CallRow]:
     """Return the first running calls that ``of`` selects. Internal calls are left out."""
-    chosen: Iterable[RunningCall] = (call for call in calls if call.ns != NAMESPACE and _selects(of, call.ns, call.key))
-    chosen = (call for call in chosen if of.get("cmd") in (None, call.cmd))
-    if isinstance(most := of.get("of_each_handler"), int):
-        chosen = _first_of_each_handler(chosen, most)
+    of_key = (call for call in calls if call.ns != NAMESPACE and _selects(of, call.ns, call.key))
+    selected = [call for call in of_key if of.get("cmd") in (None, call.cmd)]
+    most = of.get("of_each_handler")
+    chosen = _first_of_each_handler(selected, most) if isinstance(most, int) else selected
     now = trio.current_time()
-    return [_describe_call(call, now) for call in islice(chosen, MOST_REPORTED)]
+    rows = [_describe_call(call, now) for call in islice(chosen, MOST_REPORTED)]
+    if rows:
+        rows[-1]["unlisted_calls"] = len(selected) - len(rows)
+    return rows
 
 
 def _first_of_each_handler(calls: Iterable[RunningCall], most: int) -> Iterator[RunningCall]:
@@ -158,17 +161,13 @@ def describe_sent_calls(ownership: Ownership, of: Mapping[str, Any]) -> dict[str
 def describe_failing_work(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any]:
     """Return the failing reminders in the selected keys on this node, and the lines that `SENT_CALLS` lacks."""
     work = ownership.failing_work
-    keys = [state_key for state_key in work.keys if _selects(of, *state_key)]
     _, lines = ownership.waiting_lines.find(partial(_selects, of), owned=False)
-    return {
-        **_describe_work([failing for state_key in keys[:MOST_KEYS] for failing in work.of_key(state_key)], lines),
-        "unlisted_keys": len(keys[MOST_KEYS:]),
-        "durable": work.services_with_rows,
-    }
+    return {**_describe_work([*work.find(partial(_selects, of))], lines), "durable": work.services_with_rows}
 
 
-async def describe_failing_rows(ownership: Ownership, services: list[object]) -> dict[str, Any]:
-    """Return the same for the due rows of ``services``, and the names of those whose rows were ``read``."""
+async def describe_failing_rows(ownership: Ownership, services: list[object], key: object) -> dict[str, Any]:
+    """Return the same for the due rows of ``services``, or for that of one ``key``, and which services were read."""
+    wanted = _as_bytes(key)
     work = ownership.failing_work
     reminders: list[FailingReminder] = []
     lines: list[WaitingLine] = []
@@ -176,7 +175,7 @@ async def describe_failing_rows(ownership: Ownership, services: list[object]) ->
 
     async def add_rows(service: str) -> None:
         with trio.move_on_after(_ROWS_WITHIN), suppress(StateUnavailable):
-            copies, has_more = await work.read_rows(service)
+            copies, has_more = await work.read_rows(service, wanted if isinstance(wanted, bytes) else None)
             read[service] = not has_more
             for copy in copies:
                 reminders.extend(work.of_row(copy))
@@ -190,9 +189,7 @@ async def describe_failing_rows(ownership: Ownership, services: list[object]) ->
 
 
 def _describe_work(reminders: list[FailingReminder], lines: list[WaitingLine]) -> dict[str, Any]:
-    listed = heapq.nlargest(
-        MOST_REPORTED, reminders, key=lambda each: (each.reminder.is_parked, each.reminder.failures)
-    )
+    listed = heapq.nlargest(MOST_REPORTED, reminders, key=lambda each: each.severity)
     return {
         "reminders": [_describe_failing(failing) for failing in listed],
         "unlisted_reminders": len(reminders) - len(listed),
@@ -217,10 +214,11 @@ def _describe_failing(failing: FailingReminder) -> dict[str, Any]:
 
 def _describe_queue(queue: Queue) -> dict[str, Any]:
     return {
-        "waiting": queue.progress.waiting,
-        "age": queue.age,
-        "first": queue.progress.first_tried,
-        "last": queue.progress.last_tried,
+        "waiting": queue.stored.waiting,
+        "age": queue.stored.age,
+        "first": queue.stored.first,
+        "last": queue.stored.last,
+        "is_paused": queue.stored.status == "paused",
         "running_for": queue.running_for,
         "has_consumer": queue.has_consumer,
     }

@@ -10,6 +10,7 @@ Invariant: such work is found for as long as it is stored, whichever node owns i
 So several nodes may report the same work, and the reader of their reports counts it once.
 """
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,11 +22,11 @@ from swimring.ownership.durable.operator_reads import OperatorReads
 from swimring.ownership.durable.reservations import LONGEST_RESERVATION
 from swimring.ownership.durable.row_content import read_content
 from swimring.ownership.leases.context import Context
+from swimring.ownership.queues.listing import read_queue
 from swimring.ownership.reminders.dispatcher import ReminderDispatcher
-from swimring.service import KeyedStates
+from swimring.service import KeyedStates, builtin_api
 from swimring.state import Reminders, StateCopy, StateKey, StoredReminder, for_handlers
-from swimring.state.consumers import Progress, progress_of
-from swimring.storage import Due
+from swimring.storage import Due, Page
 
 MOST_ROWS: Final = 256
 """Due rows of a service that one report reads. An open dashboard asks about once a second."""
@@ -37,8 +38,7 @@ LONG_WAIT: Final = 60.0
 class Queue:
     """The records of one key that wait for a consumer."""
 
-    progress: Progress
-    age: float
+    stored: builtin_api.StoredQueue
     running_for: float
     """Seconds for which the handler has been running on this node; 0 if it does not run."""
     has_consumer: bool
@@ -52,6 +52,12 @@ class FailingReminder:
     state_key: StateKey
     reminder: StoredReminder
     queue: Queue | None
+
+    @property
+    def severity(self) -> tuple[bool, bool, int, int]:
+        """Greater for work that a cut list has to keep."""
+        waiting = 0 if self.queue is None else self.queue.stored.waiting
+        return self.reminder.is_parked, self.reminder.is_failing, waiting, self.reminder.failures
 
 
 class FailingWork:
@@ -70,12 +76,12 @@ class FailingWork:
         self._states = states
         self._rows_of = rows_of
 
-    @property
-    def keys(self) -> list[StateKey]:
-        """The keys on this node with such work: first those that fail, in the order in which they began to."""
+    def find(self, selects: Callable[[str, bytes], bool]) -> Iterator[FailingReminder]:
+        """Yield the work of the selected keys on this node."""
         schedule = self._dispatcher.schedule
-        lagging = (key for key in schedule.consuming if key not in schedule.failing and any(self.of_key(key)))
-        return [*schedule.failing, *lagging]
+        for state_key in schedule.failing | schedule.consuming:
+            if selects(*state_key):
+                yield from self._among(state_key, schedule.reminders_of(state_key))
 
     def measure_queues(self) -> tuple[dict[str, int], dict[str, float], dict[str, float]]:
         """Return by service the records that wait in open keys, and the ages of the oldest: not paused, and paused."""
@@ -83,23 +89,20 @@ class FailingWork:
         oldest = dict.fromkeys(self._states, 0.0)
         oldest_paused = dict.fromkeys(self._states, 0.0)
         schedule = self._dispatcher.schedule
-        wall_ms = self._context.wall_ms()
+        now, wall_ms = self._context.boot_time(), self._context.wall_ms()
         for state_key in schedule.consuming:
-            service, _ = state_key
-            for progress in filter(None, map(progress_of, schedule.reminders_of(state_key))):
-                waiting[service] = waiting.get(service, 0) + progress.waiting
-                ages = oldest_paused if progress.is_deferred else oldest
-                ages[service] = max(ages.get(service, 0.0), progress.age(wall_ms))
+            service, key = state_key
+            for reminder in schedule.reminders_of(state_key):
+                if queue := read_queue(key, reminder, now=now, wall_ms=wall_ms):
+                    waiting[service] = waiting.get(service, 0) + queue.waiting
+                    ages = oldest_paused if queue.is_put_off else oldest
+                    ages[service] = max(ages.get(service, 0.0), queue.age)
         return waiting, oldest, oldest_paused
 
     def has_failed(self, state_key: StateKey, name: str) -> bool:
         """Return whether a key on this node stores a failure of a reminder ``name``."""
         reminders = self._dispatcher.schedule.reminders_of(state_key)
         return any(reminder.name == name and reminder.is_failing for reminder in reminders)
-
-    def of_key(self, state_key: StateKey) -> Iterator[FailingReminder]:
-        """Yield the work of a key on this node."""
-        return self._among(state_key, self._dispatcher.schedule.reminders_of(state_key))
 
     def of_row(self, copy: StateCopy) -> Iterator[FailingReminder]:
         """Yield the work in one result of `read_rows`."""
@@ -112,13 +115,12 @@ class FailingWork:
                 yield FailingReminder(state_key=state_key, reminder=reminder, queue=queue)
 
     def _queue_of(self, state_key: StateKey, reminder: StoredReminder) -> Queue | None:
-        progress = progress_of(reminder)
-        if progress is None:
+        stored = read_queue(state_key[1], reminder, now=self._context.boot_time(), wall_ms=self._context.wall_ms())
+        if stored is None:
             return None
         owned = self._dispatcher.declaration_of(state_key)
         return Queue(
-            progress=progress,
-            age=progress.age(self._context.wall_ms()),
+            stored=stored,
             running_for=self._dispatcher.running_for(state_key, reminder.name),
             has_consumer=owned is not None and reminder.name in owned.handled,
         )
@@ -132,8 +134,8 @@ class FailingWork:
             if any(owned.options.durable and (owned.handled or owned.record_kinds) for owned in states)
         ]
 
-    async def read_rows(self, service: str) -> tuple[list[StateCopy], bool]:
-        """Return the first due rows of a service, and whether it has more.
+    async def read_rows(self, service: str, key: bytes | None) -> tuple[list[StateCopy], bool]:
+        """Return the first due rows of a service, and whether it has more; with a ``key``, its row if that has work.
 
         Raises:
             StateUnavailable: the storage does not answer.
@@ -141,20 +143,30 @@ class FailingWork:
         rows = self._rows_of(service)
         if rows is None:
             return [], False
+        if key is not None:
+            page, _ = await rows.run(
+                methodcaller("scan", service, Due(within=math.inf), prefix=key, limit=1, contents=True)
+            )
+            return [copy for copy in self._copies_in(page) if copy.state_key == (service, key)], False
         # A row is reserved while an attempt runs, and stays so for a while if its node dies.
         # But the next reminders of a busy service may fill that page, and then a second has only the overdue rows.
-        copies = {}
+        copies: dict[StateKey, StateCopy] = {}
         for within in LONGEST_RESERVATION, 0.0:
             due = Due(within=within, in_any_order=True)
             page, _ = await rows.run(methodcaller("scan", service, due, limit=MOST_ROWS, contents=True))
-            for row in page.rows:
-                with suppress(LocalProtocolError):  # `state due` lists damaged rows
-                    copies[row.key], _ = read_content(row, now=self._context.boot_time())
+            copies |= {copy.state_key: copy for copy in self._copies_in(page)}
             if page.after is None:
                 return [*copies.values()], within != LONGEST_RESERVATION
         return [*copies.values()], True
 
+    def _copies_in(self, page: Page) -> list[StateCopy]:
+        copies = []
+        for row in page.rows:
+            with suppress(LocalProtocolError):  # `state due` lists damaged rows
+                copies.append(read_content(row, now=self._context.boot_time())[0])
+        return copies
+
 
 def _needs_operator(queue: Queue) -> bool:
-    waits_long = queue.age >= LONG_WAIT and not queue.progress.is_deferred
+    waits_long = queue.stored.age >= LONG_WAIT and not queue.stored.is_put_off
     return waits_long or not queue.has_consumer

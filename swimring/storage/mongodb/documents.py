@@ -39,13 +39,15 @@ Document: TypeAlias = dict[str, Any]
 EXISTS: Final = {"$exists": True}
 IS_ROW: Final[Document] = {"fence": EXISTS}
 IS_DELETED_ROW: Final[Document] = {"present": False}
+HAS_WORK: Final[Document] = {"due": EXISTS}
 IS_RECORD: Final[Document] = {"value": EXISTS}
 NOTHING: Final[Document] = {"space": "", **IS_ROW}
 """A filter that a router sends to all shards, and that matches no document."""
 INDEXES: Final = (
     IndexModel(["space", "key"], name="keys", partialFilterExpression=IS_ROW),
     IndexModel(["space", "key"], name="deleted", partialFilterExpression=IS_DELETED_ROW),
-    IndexModel(["space", "due", "key"], name="due", partialFilterExpression={"due": EXISTS}),
+    IndexModel(["space", "due", "key"], name="due", partialFilterExpression=HAS_WORK),
+    IndexModel(["space", "key"], name="work", partialFilterExpression=HAS_WORK),  # release 0.18 has not created it
     IndexModel(["entries.$**"], name="entries"),
     IndexModel(["space", "life", "place"], name="lives", partialFilterExpression=IS_RECORD),
     IndexModel(["space", "ends"], name="ends", partialFilterExpression={"ends": EXISTS}),

@@ -101,7 +101,7 @@ async def test_a_dead_letter_holds_up_no_other_and_can_be_revived(cluster, progr
 
 
 async def test_lanes_count_each_text_once_and_set_a_bad_one_aside(cluster, program, provider):
-    mails = program("batch=True", "add_text")
+    mails = program("batch=True", "add_text", "unindexed")
 
     @mails.search.on("show", idempotent=True)
     async def show(request: Request) -> tuple[int, list[str]]:
@@ -116,3 +116,4 @@ async def test_lanes_count_each_text_once_and_set_a_bad_one_aside(cluster, progr
     counts, rejected = zip(*[await node.call(show, f"acme/{lane}") for lane in range(8)], strict=True)
     assert (sum(counts), [*filter(None, rejected)], len(provider.indexed)) == (19, [["7"]], 19)
     assert sum(map(bool, counts)) > 1
+    assert await node.call(mails.unindexed, "acme") == 0

@@ -1,14 +1,24 @@
-"""An operator sees a queue that is stuck, and retries or drops its record."""
+"""Programs and operators see how far queues lag. An operator retries or drops the record of one that is stuck."""
+
+import json
 
 import pytest
 import trio
 
 from swimring import DueBatch, DueRecord, InvalidRequest, Later, OwnershipLost, Request, Service
+from swimring.admin.http import queue_report
+from swimring.admin.http.findings import groups
+from swimring.cli.data.due_work import DueSurvey, print_survey
+from swimring.client import connect
+from swimring.node.operations import reports
 from swimring.ownership.activation import idle_keys, open_memory
 from swimring.ownership.leases.open_records import OpenRecords
+from swimring.ownership.queues import listing
 from swimring.ownership.reminders import due_keys
 from swimring.service import builtin_api
+from swimring.testing.world.runtime.task_gate import belonging_to
 from tests.support.monitoring.admin_ports import start_ports
+from tests.support.monitoring.failing_post import Post
 
 pytestmark = pytest.mark.crashes_on_purpose
 
@@ -19,14 +29,18 @@ class Mail:
     def __init__(self, *, batch=False, read_as=int | str, consumes=True, idle=5, retry=3600):
         self.sent, self.is_mended = [], False
         self.app = app = Service("mail")
-        letters = app.own_keys(int, durable=True, idle=idle).records("letters", read_as)
+        self.letters = letters = app.own_keys(int, durable=True, idle=idle).records("letters", read_as)
 
         @app.on("write", once=True)
         async def write(request: Request, texts: list[int | str]) -> None:
             for text in texts:
                 letters.of(request).append(text)
 
-        self.write = write
+        @app.on("hold", once=True)
+        async def hold(request: Request) -> None:
+            letters.of(request).pause()
+
+        self.write, self.hold = write, hold
 
         async def send(texts):
             if "hang" in texts:
@@ -82,6 +96,100 @@ async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_s
     await trio.sleep(2)
     assert mail.sent == [1, "bad", 3]
     assert (measured(port), await port.findings(), (await due(port)).consumers) == ((0, 0), {}, ())
+
+
+async def start_backlogs(cluster):
+    """Return the program and the port of a node without it. The keys of acme have a queue of each status."""
+    mail = Mail()
+    await start_ports(cluster, 2, mail.app)
+    (port,) = await start_ports(cluster, 1)
+    for key in "acme/paused", "acme/empty", "other":
+        await port.node.call(mail.hold, key)
+    queues = {"acme/done": [1], "acme/due": ["hang"], "acme/later": ["later", 2], "acme/retry": [1, "bad", 3, 4]}
+    for key, texts in (queues | {"acme/paused": [1, 2, 3, 4], "other": [1]}).items():
+        await port.node.call(mail.write, key, texts)
+    await trio.sleep(30)
+    return mail, port
+
+
+async def test_the_query_the_command_and_the_dashboard_show_the_same_queues_and_open_no_key(cluster, capsys):
+    mail, port = await start_backlogs(cluster)
+    expected = [("acme/due", 1, "due"), ("acme/later", 2, "later"), ("acme/paused", 4, "paused")]
+    expected += [("acme/retry", 3, "retry")]
+    open_keys = [each.node.ownership_statistics().scopes for each in cluster.awake[:2]]
+    survey = DueSurvey((), within=1, prefix=b"acme/")
+    with belonging_to("shell"):
+        async with connect(f"{port.node.name}:7979") as mesh:
+            for caller in mesh, port.node:
+                listed = [each async for each in caller.backlogs(mail.letters, prefix="acme/")]
+                assert [(each.key, each.count, each.status) for each in listed] == expected
+                assert [each.age for each in listed] == [pytest.approx(30, abs=1)] * 4
+            await survey.ask_all(mesh)
+
+    assert print_survey(survey, now=0, as_json=True) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert [(row["kind"], row["due"]) for row in shown["due"]] == [("record", 1)]
+    waiting = sorted((row["key"], row["waiting"], row["status"]) for row in shown["queues"])
+    assert waiting == [("acme/empty", 0, "paused"), *expected[1:]]
+
+    queues = (await port.read("/api/cluster", {}))["queues"]
+    assert [(total["waiting"], total["keys"], total["paused"]) for total in queues["totals"]] == [(11, 5, 3)]
+    assert [queue["key"] for queue in queues["longest"][:3]] == ["acme/paused", "acme/retry", "acme/later"]
+    assert [each.node.ownership_statistics().scopes for each in cluster.awake[:2]] == open_keys
+    assert sum(open_keys) <= 3  # the paused keys are closed
+
+    await port.node.call(mail.hold, "acme/retry")
+    await trio.sleep(40)
+    assert (await port.findings())["queues"] == ["warn", "key acme/due of mail"]  # it hangs, and no other is a warning
+
+
+async def test_queues_beyond_one_answer_are_each_counted_once(cluster, monkeypatch):
+    monkeypatch.setattr(listing, "_PAGE_BYTES", 100)
+    monkeypatch.setattr(queue_report, "MOST_LONGEST", 2)
+    mail, port = await start_backlogs(cluster)
+    assert [each.count async for each in port.node.backlogs(mail.letters)] == [1, 2, 4, 3, 1]
+    shown = []
+    for _ in range(6):
+        shown.append((await port.read("/api/cluster", {}))["queues"])
+        await trio.sleep(2)
+    assert shown[0]["partly_read"] == ["mail"]
+    for queues in shown[3:]:
+        assert (queues["totals"][0]["waiting"], queues["unlisted"], queues["partly_read"]) == (11, 3, [])
+        assert [queue["waiting"] for queue in queues["longest"]] == [4, 3]
+
+
+async def test_a_cut_list_of_findings_keeps_the_longest_queue_and_counts_the_others(cluster, monkeypatch):
+    monkeypatch.setattr(reports, "MOST_REPORTED", 4)
+    monkeypatch.setattr(groups, "MOST_CASES", 2)
+    mail = Mail()
+    (port,) = await start_ports(cluster, 1, mail.app)
+    for key in "abcdez":
+        await port.node.call(mail.write, key, ["bad"] * (9 if key == "z" else 2 if key == "e" else 1))
+    await trio.sleep(5)
+    by_check = {group["check"]: group for group in await port.groups()}
+    assert [case["subjects"][0]["name"] for case in by_check["queues"]["cases"]] == ["key z of mail", "key e of mail"]
+    assert by_check["queues"]["more"] == 2
+    assert "does not list 2 more" in by_check["reminders"]["cases"][0]["found"]
+
+
+async def test_the_view_of_a_closed_key_shows_the_work_that_it_showed_while_open(cluster):
+    async def work_at(port):
+        view = await port.read("/api/key", service="post", key="ada")
+        failing = sorted(row["name"] for row in view["failing"])
+        return failing, len(view["sent"]["lines"]), [queue["waiting"] for queue in view["queues"]], view["tried"]
+
+    post = Post()
+    (port,) = await start_ports(cluster, 1, post.app)
+    for handler in post.remind, post.send:
+        await port.node.call(handler, "ada")
+    await port.node.call(post.write, "ada", 12)
+    await port.node.call(post.write, "adam")
+    await trio.sleep(5)
+    expected = ["letters", "mail"], 1, [12], [{"name": "letters", "id": 1, "value": '"MARK letter 1"'}]
+    assert await work_at(port) == expected
+    await port.member.drain()
+    (port,) = await start_ports(cluster, 1, post.app, paused=True)
+    assert (await work_at(port), port.node.ownership_statistics().scopes) == (expected, 0)
 
 
 async def test_a_consumer_that_cannot_read_its_records_shows_the_error(cluster, monkeypatch):

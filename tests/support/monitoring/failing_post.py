@@ -2,7 +2,7 @@
 
 import trio
 
-from swimring import DueRecord, Reminder, Request, Service
+from swimring import DueBatch, DueRecord, Reminder, Request, Service
 from swimring.recipes import Run, Schedule, Step, WorkflowRun, Workflows
 
 
@@ -47,16 +47,24 @@ class Post:
         self._add_rounds(boxes, work)
         if not durable:
             return
-        letters = boxes.records("letters", str)
+        queues = {name: boxes.records(name, str) for name in ("letters", "bundles", "scans")}
 
         @app.on("write", once=True)
-        async def write(request: Request, count: int = 3) -> None:
+        async def write(request: Request, count: int = 3, name: str = "letters") -> None:
             for number in range(1, count + 1):
-                letters.of(request).append(f"MARK letter {number}")
+                queues[name].of(request).append(f"MARK letter {number}")
 
-        @letters.consume(retry=[1, 280])
+        @queues["letters"].consume(retry=[1, 280])
         async def deliver(request: Request, record: DueRecord[str]) -> None:
             work(record.id)
+
+        @queues["bundles"].consume(retry=[280], batch=True)
+        async def bundle(request: Request, batch: DueBatch[str]) -> None:
+            work(len(batch))
+
+        @queues["scans"].consume()
+        async def scan(request: Request, record: DueRecord[str]) -> None:
+            await trio.sleep(0.5)  # it never fails
 
         self.write = write
 

@@ -17,7 +17,7 @@ from .of_work import judge_work
 from .symptoms import gather_symptoms
 
 MOST_CASES: Final = 20
-"""Cases of one group. The others are only counted."""
+"""Cases of one group, which come the worst first. The subjects of the others are only counted."""
 
 
 def findings_of(evidence: Evidence) -> list[dict[str, Any]]:
@@ -47,7 +47,7 @@ def group_findings(findings: Iterable[Finding], *, nodes: Collection[str] = ()) 
             "means": means,
             "do": do,
             "cases": [{"found": found, "subjects": subjects} for found, subjects in cases.items()][:MOST_CASES],
-            "more": max(0, len(cases) - MOST_CASES),
+            "more": sum(map(len, [*cases.values()][MOST_CASES:])),
         }
         for (check, verdict, title, means, do), cases in groups.items()
     ]

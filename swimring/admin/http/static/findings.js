@@ -6,19 +6,19 @@ import { badge, link, withCode } from "./parts.js";
 const FIRST_CASES = 3, FIRST_SUBJECTS = 6;
 const LABELS = { bad: "fault", warn: "warning", good: "fine" };
 
-export function showFindings({ findings, nodes, unasked, unoffered, without_failing_work: older, partly_read: partly }) {
+export function showFindings({ findings, nodes, unasked, unoffered, without_failing_work: starting, partly_read: partly }) {
   const summary = find("all-well"), closed = nodes.filter((node) => !("ownership" in node)).length;
   const limits = [
     unasked && `${unasked} more nodes were not asked.`,
     closed && `The access file hides the database, keys, reminders, sent calls, old calls and web requests of ${closed}.`,
-    older && `Failing reminders may be missing for ${older} of the nodes, which run an earlier release or are starting.`,
+    starting && `Failing reminders may be missing for ${starting} of the nodes, which are starting.`,
     partly.length && `So many keys of ${partly.join(", ")} are due that not all closed ones were checked.`,
     unoffered.length && `No node offers ${unoffered.join(", ")} any more.`,
   ].filter(Boolean);
   const isWell = findings.length === 0;
   summary.hidden = !isWell && limits.length === 0;
   summary.className = isWell ? "well" : "";
-  const verdict = unasked || older || partly.length ? "No fault was found" : "All is well";
+  const verdict = unasked || starting || partly.length ? "No fault was found" : "All is well";
   text(summary, [...(isWell ? [`${verdict} on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`] : []), ...limits].join(" "));
   drawFindings(find("findings"), findings);
   const count = find("finding-count");
@@ -40,7 +40,7 @@ export function drawFindings(list, findings) {
     drawCases(first, group.cases.slice(0, FIRST_CASES));
     drawCases(further, rest);
     item.querySelector("details").hidden = rest.length === 0;
-    text(item.querySelector("summary"), `${rest.length} more${group.more ? `, and ${group.more} that are not listed` : ""}`);
+    text(item.querySelector("summary"), `${rest.flatMap(({ subjects }) => subjects).length} more${group.more ? `, and ${group.more} that are not listed` : ""}`);
     if (!focused.isConnected) focusAgain(item, focused.href);
   });
   return list;

@@ -23,6 +23,7 @@ export const ago = (age) => (age < 1 ? "just now" : `${age < 120 ? `${Math.round
 export const code = (words) => h("code", {}, words);
 export const note = (...words) => h("p", { class: "note" }, ...words);
 export const badge = (kind, words = kind) => h("span", { class: `state ${kind}` }, words);
+export const caller = (call, before = "") => (call.has_caller === false ? h("span", { class: "warn" }, "has no caller") : before + call.peer);
 export const withCode = (words) => words.split("`").map((part, at) => (at % 2 ? code(part) : part));
 
 export function moment(written) {
@@ -63,7 +64,7 @@ export function commands(list) {
   return card("commands", "Commands", "add the --join and the secret of your cluster", h("ul", {}, items));
 }
 
-function copyButton(line) {
+export function copyButton(line) {
   if (!navigator.clipboard) return null; // it exists only on localhost and with TLS
   const copy = ({ target }) => navigator.clipboard.writeText(line).then(() => text(target, "Copied"), () => text(target, "Not allowed"));
   return h("button", { type: "button", class: "quiet", onclick: copy, onblur: ({ target }) => text(target, "Copy") }, "Copy");
