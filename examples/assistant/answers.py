@@ -118,7 +118,7 @@ async def answer(run: WorkflowRun, chat: str, question: int) -> None:
 
 
 @chats.app.on("ask", once=True, cancellable=True)
-async def ask(request: Request, text: Annotated[str, Field(min_length=1, max_length=10_000)]) -> int:
+async def ask(request: Request, text: Annotated[str, Field(pattern=r"\S", max_length=10_000)]) -> int:
     """Store a question. One commit has the record, the state, and the start of the run."""
     own = conversations.of(request)
     if own.state.run_id:

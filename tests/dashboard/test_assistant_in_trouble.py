@@ -97,12 +97,15 @@ async def test_three_visible_windows_work_a_refusal_has_a_reason_and_delete_asks
         windows = []
         for number in range(3):
             windows.append(await browser.new_tab(in_new_window=True))
-            await browser.go(f"{url}#{number}")
+            await browser.go(f"{url}#chat{number}")
             await ask_and_stop(browser, f"A long story {number}")
         for window in windows:
             await browser.switch_to(window)
             assert await browser.run("return document.visibilityState") == "visible"
+            await browser.until(TITLES, "A long story 2,A long story 1,A long story 0")
 
+        await browser.run(ASK, "   ")
+        assert await browser.run(PENDING) is None
         await browser.run(CLICK, "#remove")
         await browser.answer(agrees=False)
         await browser.run(ASK_ELSEWHERE + ASK, "Too late")
@@ -111,6 +114,8 @@ async def test_three_visible_windows_work_a_refusal_has_a_reason_and_delete_asks
         assert (await browser.run(QUESTIONS), await browser.run(PENDING)) == ("A long story 2,A refund", "Too late")
         await browser.reload()
         assert await browser.until(PENDING) == "Too late"
+        status = await browser.run("return document.getElementById('pending').dataset.status")
+        assert status == "Not sent: the last question is still being answered"
 
 
 async def test_the_page_fits_a_phone_and_can_be_scrolled_while_it_streams(tmp_path):
