@@ -54,6 +54,7 @@ class Hold:
 
     customer: str
     order: str
+    is_being_paid: bool = False
 
 
 @dataclass
@@ -90,6 +91,12 @@ async def hold(request: Request, seat: str, by: Hold) -> int:
 
 
 @events.internal
+@events.on("begin_payment", once=True)
+async def begin_payment(request: Request, seat: str) -> None:
+    halls.of(request).state.holds[seat].is_being_paid = True
+
+
+@events.internal
 @events.on("mark", once=True)
 async def mark(request: Request, seat: str, status: Seat) -> None:
     hall = halls.of(request).state
@@ -105,10 +112,11 @@ async def seat_map(request: Request) -> AsyncIterator[SeatMap]:
 
 
 @events.on("holds", idempotent=True)
-async def my_holds(request: Request, customer: str) -> AsyncIterator[dict[str, str]]:
-    """Yield the seats that are held for a customer, by the ids of their orders, and again after each change."""
+async def my_holds(request: Request, customer: str) -> AsyncIterator[Hall]:
+    """Yield the seats with the holds of one customer, and again after each change. A page needs only this stream."""
     async for hall in halls.of(request).changes():
-        yield {by.order: seat for seat, by in (hall or Hall()).holds.items() if by.customer == customer}
+        hall = hall or Hall()
+        yield Hall(hall.cents, hall.seats, {seat: by for seat, by in hall.holds.items() if by.customer == customer})
 
 
 # ------------------------------------------------------------------------------------------------------------- wallets
@@ -163,7 +171,8 @@ async def issue(request: Request, ticket: Ticket) -> None:
 # -------------------------------------------------------------------------------------------------------------- orders
 
 orders = Workflows("orders", errors=[SeatTaken, TooPoor, Declined, Expired], step_within=20)
-confirmed = orders.signal("confirmed", bool, public=True)
+confirmed = orders.signal("confirmed", str, public=True)
+"""The card with which the buyer pays, or no text to give the seat back."""
 
 
 @orders.resource
@@ -183,16 +192,18 @@ async def charge(step: Step, card: str, cents: int) -> str:
 
 
 @orders.workflow("purchase")
-async def purchase(run: WorkflowRun, event: str, seat: str, card: str, customer: str) -> Ticket | None:
+async def purchase(run: WorkflowRun, event: str, seat: str, customer: str) -> Ticket | None:
     """Hold a seat until the buyer confirms, and then sell it. The result is null if the buyer gives it back."""
     async with AsyncExitStack() as undo:
         cents = await run.call(hold, event, seat, Hold(customer, run.id))
         undo.push_async_callback(run.call, mark, event, seat, "free")
         try:
-            if not await run.wait(confirmed, within=HOLD_FOR):
-                return None
+            card = await run.wait(confirmed, within=HOLD_FOR)
         except TimeoutError:
             raise Expired from None
+        if not card:
+            return None
+        await run.call(begin_payment, event, seat)
         await run.call(debit, customer, cents)
         undo.push_async_callback(run.call, credit, customer, cents)
         receipt = await run.step(charge, card, FEE)

@@ -44,8 +44,8 @@ async def test_a_purchase_is_paid_once(cluster: Cluster, bank: Bank) -> None:
     await node.call(shop.create, "concert", cents=PRICE, rows=1, columns=20)
     for customer in CUSTOMERS:
         await node.call(shop.credit, customer, BUDGET)
-    await shop.purchase.start(node, "order", "concert", "A1", "tok_4242", "ada")
-    await shop.confirmed.send(node, "order", True)  # noqa: FBT003 - the value of the signal
+    await shop.purchase.start(node, "order", "concert", "A1", "ada")
+    await shop.confirmed.send(node, "order", "tok_4242")
     assert await shop.purchase.result(node, "order") is not None
     await check_books(node, bank)
 
@@ -58,9 +58,9 @@ async def test_money_is_conserved(cluster: Cluster, bank: Bank) -> None:
         seat, card = f"A{dice.randint(1, 20)}", dice.choice(["tok_4242", "tok_4242", "tok_0002"])
         with trio.move_on_after(dice.choice([0.005, 0.02, 30, 30, 30])), suppress(CallError, NodeClosed):
             node = dice.choice(cluster.running).node
-            await shop.purchase.start(node, order, "concert", seat, card, dice.choice(CUSTOMERS))
+            await shop.purchase.start(node, order, "concert", seat, dice.choice(CUSTOMERS))
             with suppress(LookupError):  # the run has ended, because the seat was taken
-                await shop.confirmed.send(node, order, True)  # noqa: FBT003 - the value of the signal
+                await shop.confirmed.send(node, order, card)
 
     nodes = await cluster.start(3, *shop.services)
     await cluster.settled()

@@ -76,7 +76,7 @@ async def calling(mesh, message, *, callers=1, pause=0.5):
 
 async def test_declared_errors_are_not_red_and_a_dead_node_is(tmp_path):
     async with open_shop(tmp_path) as (mesh, engineer, birch):
-        await shop.purchase.start(mesh, "order-1", "concert", "Z9", "tok_4242", "ada")
+        await shop.purchase.start(mesh, "order-1", "concert", "Z9", "ada")
         with pytest.raises(shop.SeatTaken):
             await shop.purchase.result(mesh, "order-1")
         await engineer.sees("#traffic", "SeatTaken")
@@ -151,7 +151,7 @@ async def test_a_hot_key_leads_to_the_line_that_holds_its_turn(tmp_path):
 
 async def test_a_failed_run_leads_to_its_error_and_its_steps(tmp_path):
     async with open_shop(tmp_path) as (mesh, engineer, _):
-        await shop.purchase.start(mesh, "order-1", "concert", "Z9", "tok_4242", "ada")
+        await shop.purchase.start(mesh, "order-1", "concert", "Z9", "ada")
         with pytest.raises(shop.SeatTaken):
             await shop.purchase.result(mesh, "order-1")
         await mesh.request({"ns": "orders", "cmd": "refund", "key": "refund 7", "customer": "ada", "currency": MARKUP})

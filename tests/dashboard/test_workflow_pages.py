@@ -3,8 +3,10 @@
 import os
 import signal
 import sys
+from contextlib import asynccontextmanager
 from pathlib import Path
 
+import httpx
 import trio
 
 from swimring.client import connect
@@ -20,6 +22,17 @@ SHOWS = "const found = document.querySelector(arguments[0]); return found?.inner
 CLICK = "const found = document.querySelector(arguments[0]); return found?.checkVisibility() && (found.click(), true)"
 DOUBLE_CLICK = CLICK.replace("found.click()", "found.click(), found.click()")
 ORDERS_SENT = "return performance.getEntriesByType('resource').filter(({ name }) => name.includes('purchase?')).length"
+MIDDLE = """
+const found = document.querySelector(arguments[0])
+found.scrollIntoView({ block: "nearest" })
+const { x, y, width, height } = found.getBoundingClientRect()
+return [Math.round(x + width / 2), Math.round(y + height / 2)]
+"""
+BALANCER_FAILS_READS = """
+const real = fetch
+fetch = async (path, options) => options ? real(path, options) : new Response("", { status: 503 })
+"""
+BUTTONS = "return document.querySelectorAll('#holds button:enabled').length"
 
 
 async def test_the_dashboard_counts_runs_and_shows_the_cause_of_a_stuck_one_as_text(tmp_path):
@@ -44,43 +57,79 @@ async def test_the_dashboard_counts_runs_and_shows_the_cause_of_a_stuck_one_as_t
             assert await browser.run(AUDIT) == []
 
 
-async def test_a_buyer_sees_each_hold_after_a_double_click_and_a_reload_and_each_result_has_its_words(tmp_path):
+@asynccontextmanager
+async def open_shop(port, folder):
+    options = ("--port", str(port), "--admin", "off", "--storage", str(folder / "shop.sqlite"))
+    async with started(*options, command=(sys.executable, "-m", "examples.shop"), cwd=EXAMPLES.parent) as shop:
+        try:
+            await shop.wait_said("The shop is open")
+            yield
+        finally:
+            shop.signal(signal.SIGINT)
+            with trio.CancelScope(shield=True):
+                await shop.wait_ended()
+
+
+async def test_a_buyer_gets_what_the_page_shows_in_each_window_and_sees_an_outage(tmp_path):
+    async def wait_rows(*texts):
+        for number, text in enumerate(texts, 1):
+            await browser.until(SHOWS, f"#holds li:nth-child({number})", text)
+
     port = free_port()
-    options = ("--port", str(port), "--admin", "off", "--storage", str(tmp_path / "shop.sqlite"))
+    bank = httpx.AsyncClient(base_url=f"http://127.0.0.1:{port + 1}", trust_env=False)
     with trio.fail_after(2 * HANGS):
-        async with (
-            started(*options, command=(sys.executable, "-m", "examples.shop"), cwd=EXAMPLES.parent) as shop,
-            open_browser() as browser,
-        ):
-            try:
-                await shop.wait_said("The shop is open")
-                await browser.go(f"http://127.0.0.1:{port}/")
+        async with open_browser() as browser, bank:
+            async with open_shop(port, tmp_path):
+                await browser.show(width=900)
+                await browser.go(url := f"http://127.0.0.1:{port}/")
                 await browser.run("document.getElementById('name').value = 'ada'")
                 for button in "#login button", "#gift":
                     await browser.until(CLICK, button)
                 await browser.until(SHOWS, "#wallet", "50.00")
                 await browser.until(DOUBLE_CLICK, "#seats .free")
-                await browser.until(SHOWS, "#progress", "A1 is held")
-                await browser.until(SHOWS, "#seats .held", "A1")
-                await browser.until(CLICK, "#seats .free")
-                await browser.until(SHOWS, "#progress", "A2 is held")
-                assert await browser.run(ORDERS_SENT) == 2
-                await browser.run("sessionStorage.clear()")
-                await browser.go(f"http://127.0.0.1:{port}/")
-                await browser.until(SHOWS, "#holds li:nth-child(2)", "A2 is held for you")
-                await browser.until(CLICK, "#holds li:nth-child(2) .give-back")
-                await browser.until(SHOWS, "#progress", "A2: You have given it back.")
-                await browser.until(CLICK, "#holds .buy")
-                await browser.until(SHOWS, "#progress", "A1: It is yours.")
-                await browser.until("return !document.querySelector('#holds li')")
-                await browser.run("document.getElementById('card').value = 'tok_0002'")
-                await browser.until(CLICK, "#seats .free")
-                await browser.until(CLICK, "#holds .buy")
-                await browser.until(SHOWS, "#progress", "A2: The card was declined")
+                await browser.run("document.querySelector('#seats :last-child').focus()")
+                await wait_rows("A1: It is held")
+                for number in 2, 3:
+                    await browser.until(CLICK, "#seats .free")
+                    await browser.until(SHOWS, f"#holds li:nth-child({number})", f"A{number}: It is held")
+                assert await browser.run(ORDERS_SENT) == 3
+                assert await browser.run("return document.activeElement.textContent") == "F10"
+
+                # A second click at the same point buys nothing, and a seat that is being paid cannot be given back.
+                await bank.post("/outage?down=true")
+                await browser.click(*await browser.run(MIDDLE, "#holds .buy"))
+                await browser.until(SHOWS, "#holds li", "A1: Your payment is under way")
+                first, *_ = windows = [await browser.new_tab(in_new_window=True) for _ in range(3)]
+                for window in windows:
+                    await browser.switch_to(window)
+                    await browser.go(url)
+                    await wait_rows("A1: Your payment is under way", "A2: It is held", "A3: It is held")
+                    assert await browser.run(BUTTONS) == 4
+                await browser.switch_to(first)
+                await browser.show(width=900)
+                point = await browser.run(MIDDLE, "#holds .buy")
+                await bank.post("/outage?down=false")
+                await wait_rows("A1: It is yours.")
+                await browser.click(*point)
+                assert await browser.run(BUTTONS) == 4
+
+                await browser.run("document.getElementById('card').value = 'tok_0002'")  # after the hold
+                await browser.until(CLICK, "#holds li:nth-child(2) .buy")
+                await browser.until(CLICK, "#holds li:nth-child(3) .give-back")
+                results = "A1: It is yours.", "A2: The card was declined", "A3: You have given it back."
+                await wait_rows(*results)
+                await browser.reload()
+                await wait_rows(*results)
                 for place, text in ("#orders", "A1"), ("#seats .sold", "A1"), ("#wallet", "30.00"):
                     await browser.until(SHOWS, place, text)
                 (tmp_path / "shop.png").write_bytes(await browser.picture())
-            finally:
-                shop.signal(signal.SIGINT)
-                with trio.CancelScope(shield=True):
-                    await shop.wait_ended()
+                assert not await browser.run("return document.getElementById('trouble').textContent")
+
+                await browser.run(BALANCER_FAILS_READS)
+                await browser.until(CLICK, "#gift")
+                await browser.until(SHOWS, "#trouble", "The shop does not answer")
+                assert await browser.run("return document.getElementById('login').hidden")
+                await browser.reload()
+                await browser.until(SHOWS, "#wallet", "80.00")
+
+            await browser.until(SHOWS, "#trouble", "The shop does not answer")

@@ -215,8 +215,8 @@ async def test_the_example_starts_its_bank_and_sells_a_ticket(cluster, tmp_path)
                 for path, fields in {
                     "/login?name=ada": None,
                     "/gift": None,
-                    "/api/orders/purchase?key=o1": {"event": "concert", "seat": "A7", "card": "tok_4242"},
-                    "/api/orders/confirmed?key=o1": {"value": True},
+                    "/api/orders/purchase?key=o1": {"event": "concert", "seat": "A7"},
+                    "/api/orders/confirmed?key=o1": {"value": "tok_4242"},
                     "/api/orders/purchase.result?key=o1": {},
                 }.items():
                     answer = (await browser.post(path, json=fields)).raise_for_status()

@@ -104,8 +104,8 @@ def ticket_shop(monkeypatch):
         await node.call(shop.create, "concert", cents=1, rows=1, columns=2)
         await node.call(shop.credit, "ada", int(MARK))
         await node.call(shop.issue, MARK, shop.Ticket("ada", receipt=MARK))
-        await shop.purchase.start(node, f"o{MARK}", "concert", "A1", MARK, "ada")
-        await shop.purchase.start(node, "o1", "concert", "A2", MARK, "ada")
+        await shop.purchase.start(node, f"o{MARK}", "concert", "A1", "ada")
+        await shop.purchase.start(node, "o1", "concert", "A2", "ada")
 
     monkeypatch.setattr(shop, "HOLD_FOR", 3600)
     public = {"GET /api/events/map", "POST /login", "GET /"}
