@@ -51,10 +51,10 @@ def npm_install(folder: Path, package: str, version: str) -> str | None:
 
 
 def extract_release(folder: Path, commit: str) -> str | None:
-    """Make sure that ``folder`` has the source and the tests of a commit; return why it does not."""
+    """Make sure that ``folder`` has the source, the tests and the examples of a commit; return why it does not."""
     if not folder.exists():
         archive = folder.with_suffix(".zip")
-        parts = ("swimring", "tests")
+        parts = ("swimring", "tests", "examples")
         if (reason := _try("git", "-C", str(ROOT), "archive", "-o", str(archive), commit, *parts)) is not None:
             return reason
         shutil.unpack_archive(archive, folder)

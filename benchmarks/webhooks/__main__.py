@@ -1,9 +1,10 @@
-"""examples/webhooks beside FastAPI with one table and ``SKIP LOCKED``: ``nox -s bench -- webhooks``, three minutes.
+"""examples/webhooks beside its last release, and FastAPI with ``SKIP LOCKED``: ``nox -s bench -- webhooks``, 8 minutes.
 
 Each side has three processes, and a database of the same PostgreSQL. Ten tenants post events of 500 bytes over HTTP,
 and each event goes to two endpoints. The sides take turns, first with 32 clients that wait only for their answers, and
-then with ten events a second. A round ends when all events have arrived. The figures are the processor time of the
-three processes, and that of PostgreSQL, for one event. ``webhooks.backlogs`` measures queues that only drain.
+then with ten events a second. A round ends when all events have arrived, and the nodes have removed their records,
+which they do here after seconds. The figures are the processor time of the three processes, and that of PostgreSQL, for
+one event. ``webhooks.backlogs`` measures queues that only drain.
 """
 
 import argparse
@@ -22,6 +23,8 @@ import httpx
 
 from benchmarks.chaos.fleet import free_addresses
 from benchmarks.keyed_calls.rounds import processor_seconds
+from benchmarks.queues.node import REMOVED_WITHIN
+from benchmarks.rpc.installation import ROOT, last_release_in
 from examples.webhooks.receiver import SECRET
 from tests.support.databases.postgres_server import run_postgres
 
@@ -29,6 +32,7 @@ from .peer import ENDPOINTS, TABLE, TENANTS
 
 EVENT = {"kind": "order.paid", "data": "x" * 450}
 CLIENTS = 32
+SIDES = "today", "release", "table"
 
 
 class Receiver:
@@ -47,10 +51,11 @@ class Receiver:
 
 
 @contextmanager
-def running(module, variables):
+def running(module, variables, folder):
     """Run a module, and print its output if it ends by itself."""
     with tempfile.TemporaryFile("w+") as log:
-        process = subprocess.Popen([sys.executable, "-m", *module], env=os.environ | variables, stdout=log, stderr=log)
+        command = [sys.executable, "-m", *module]
+        process = subprocess.Popen(command, cwd=folder, env=os.environ | variables, stdout=log, stderr=log)
         try:
             yield process
         finally:
@@ -88,56 +93,70 @@ async def post_events(clients, receiver, count, *, pause):
         await receiver.arrived.acquire()
 
 
+def start(side, postgres, stack, target):
+    """Start the three processes of a side. Return them, their addresses for HTTP, and their database."""
+    database = postgres.new_database()
+    variables = {"RECEIVER": target, "DATABASE": postgres.url(database), "WEBHOOK_HOSTS": "127.0.0.1"}
+    variables["WEBHOOK_TOKENS"] = ",".join(f"{tenant}={tenant}" for tenant in TENANTS)
+    root = last_release_in(stack.enter_context(tempfile.TemporaryDirectory())) if side == "release" else ROOT
+    addresses, processes = free_addresses(6), []
+    if side == "table":
+        postgres.execute(TABLE, database=database)
+    for http, listen in zip(addresses[:3], addresses[3:], strict=True):
+        if side == "table":
+            command = ["uvicorn", "benchmarks.webhooks.peer:web", "--port", http.rpartition(":")[2], "--no-access-log"]
+        else:
+            command = ["benchmarks.webhooks.node", "run", "examples.webhooks.services:services", "--admin", "off"]
+            command += ["--web", "examples.webhooks.web:web", "--cluster", f"webhooks-{side}", "--http", http]
+            command += ["--listen", listen, "--join", addresses[3], "--storage", postgres.url(database)]
+        processes.append(stack.enter_context(running(command, variables, root)))
+    return processes, addresses[:3], database
+
+
 async def measure(postgres, stack, options):
     receiver = Receiver()
     server = await asyncio.start_server(receiver.serve, "127.0.0.1", 0)
     target = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
-    databases = {side: postgres.new_database() for side in ("swimring", "peer")}
-    urls = {side: postgres.url(database) for side, database in databases.items()}
-    postgres.execute(TABLE, database=databases["peer"])
-    variables = {"RECEIVER": target, "DATABASE": urls["peer"], "WEBHOOK_HOSTS": "127.0.0.1"}
-    variables["WEBHOOK_TOKENS"] = ",".join(f"{tenant}={tenant}" for tenant in TENANTS)
-    addresses = free_addresses(9)
-    ports, gossip = {"swimring": addresses[:3], "peer": addresses[3:6]}, addresses[6:]
-    processes = defaultdict(list)
-    for ours, theirs, listen in zip(*ports.values(), gossip, strict=True):
-        node = ["swimring", "run", "examples.webhooks.services:services", "--web", "examples.webhooks.web:web"]
-        node += ["--cluster", "webhooks", "--http", ours, "--listen", listen, "--join", gossip[0], "--admin", "off"]
-        peer = ["uvicorn", "benchmarks.webhooks.peer:web", "--port", theirs.rpartition(":")[2], "--no-access-log"]
-        for side, command in ("swimring", [*node, "--storage", urls["swimring"]]), ("peer", peer):
-            processes[side].append(stack.enter_context(running(command, variables)))
     connect = partial(httpx.AsyncClient, trust_env=False, timeout=None, verify=False)
-    clients = {side: [connect(base_url=f"http://{ports[side][n % 3]}") for n in range(CLIENTS)] for side in ports}
-    for side in ports:
+    processes, clients, databases = {}, {}, {}
+    for side in options.sides:
+        processes[side], addresses, databases[side] = start(side, postgres, stack, target)
+        clients[side] = [connect(base_url=f"http://{addresses[number % 3]}") for number in range(CLIENTS)]
         await asyncio.gather(*map(wait_serving, clients[side], processes[side]))
     await asyncio.sleep(15)  # the nodes take their keys in steps
-    for tenant, name in itertools.product(TENANTS, ENDPOINTS):
-        await ask(clients["swimring"][0], "PUT", f"/v1/endpoints/{name}", tenant, {"url": target, "secret": SECRET})
+    for side, tenant, name in itertools.product(options.sides, TENANTS, ENDPOINTS):
+        if side != "table":
+            await ask(clients[side][0], "PUT", f"/v1/endpoints/{name}", tenant, {"url": target, "secret": SECRET})
+
+    def seconds_of(side):
+        groups = [process.pid for process in processes[side]], postgres.processes_of(databases[side])
+        return [sum(map(processor_seconds, group)) for group in groups]
 
     async def milliseconds(side, count, pause):
-        groups = [process.pid for process in processes[side]], postgres.processes_of(databases[side])
-        before = [sum(map(processor_seconds, group)) for group in groups]
+        before = seconds_of(side)
         await post_events(clients[side], receiver, count, pause=pause)
-        after = [sum(map(processor_seconds, group)) for group in groups]
-        return [(end - begin) / count * 1000 for begin, end in zip(before, after, strict=True)]
+        await asyncio.sleep(0 if side == "table" else REMOVED_WITHIN)
+        ours, database = ((end - begin) / count * 1000 for begin, end in zip(before, seconds_of(side), strict=True))
+        return ours, database, ours + database
 
-    for side in ports:
+    for side in options.sides:
         await post_events(clients[side], receiver, 100, pause=0)
-    print("| ms for an event | swimring | its PostgreSQL | peer | its PostgreSQL | ratio | with PostgreSQL |")  # noqa: T201
+    await asyncio.sleep(REMOVED_WITHIN)
+    print("| ms for an event | side | Python | PostgreSQL | both |\n|---|---|---:|---:|---:|")  # noqa: T201
     for load, count, pause in ("saturated", options.events, 0), ("ten a second", 100, 0.1):
-        rounds = [
-            [*await milliseconds("swimring", count, pause), *await milliseconds("peer", count, pause)]
-            for _ in range(options.rounds)
-        ]
-        ours, our_database, theirs, their_database = medians = [*map(median, zip(*rounds, strict=True))]
-        ratios = ours / theirs, (ours + our_database) / (theirs + their_database)
-        print(f"| {load} |", " | ".join(f"{figure:.2f}" for figure in (*medians, *ratios)), "|", flush=True)  # noqa: T201
+        rounds = defaultdict(list)
+        for _, side in itertools.product(range(options.rounds), options.sides):
+            rounds[side].append(await milliseconds(side, count, pause))
+        for side, results in rounds.items():
+            cells = [f"{median(figures):.2f}" for figures in zip(*results, strict=True)]
+            print(f"| {load} | {side} |", " | ".join(cells), "|", flush=True)  # noqa: T201
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=int, default=1_000, help="of a saturated round (%(default)s)")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=SIDES)
     options = parser.parse_args()
     with run_postgres() as postgres, ExitStack() as stack:
         asyncio.run(measure(postgres, stack, options))
