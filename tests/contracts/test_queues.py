@@ -1,16 +1,17 @@
 """Consumers and ``keep=`` keep their rules on SQLite, PostgreSQL and MongoDB, also when a new node takes over."""
 
+from functools import partial
 from itertools import count
 
 import pytest
 import trio
 
 from swimring import Later
-from swimring.service.keys import retention
+from swimring.ownership.queues import retention
 from swimring.state import span_of
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB
-from tests.support.state.queues import Queue
+from tests.support.state.queues import Queue, do_nothing
 
 pytestmark = pytest.mark.slow
 
@@ -85,15 +86,16 @@ async def test_backlogs_are_listed_by_prefix_without_opening_their_keys(open_nod
         assert node.ownership_statistics().scopes == 0
 
 
+async def read_rows(stored, own, _):
+    records, _ = own.open_records()
+    stored[:], _ = await records.read("jobs", span_of("jobs", limit=1), lambda: records.acknowledged)
+
+
 async def test_a_lower_time_hides_and_removes_the_stored_records(open_node_of, monkeypatch):
     monkeypatch.setattr(retention, "STAYS_FOR", 0.0)
     monkeypatch.setattr(retention, "_LEAST_PAUSE", 0.05)
     lasting, brief, endless = Queue(keep=3600), Queue(keep=0), Queue()
     stored = [None]
-
-    async def read_rows(own, _):
-        records, _ = own.open_records()
-        stored[:], _ = await records.read("jobs", span_of("jobs", limit=1), lambda: records.acknowledged)
 
     async with open_node_of(lasting) as (node,):
         await node.call(lasting.add, "k", [*range(1_200)])
@@ -102,6 +104,18 @@ async def test_a_lower_time_hides_and_removes_the_stored_records(open_node_of, m
         assert await node.call(brief.ids, "k") == []
         await node.call(brief.count, "k", [1])
         while stored:  # each call is a turn, so the turns of the removal come between them
-            await brief.run(node, read_rows)
+            await brief.run(node, partial(read_rows, stored))
     async with open_node_of(endless) as (node,):
         assert await node.call(endless.ids, "k") == []
+
+
+async def test_the_finished_records_of_keep_0_are_removed_without_their_stamps(open_node_of, monkeypatch):
+    monkeypatch.setattr(retention, "STAYS_FOR", 0.0)
+    monkeypatch.setattr(retention, "_LEAST_PAUSE", 0.05)
+    monkeypatch.setattr(retention, "_AT_ONCE", 7)
+    queue, stored = Queue(do_nothing, keep=0), [None]
+    async with open_node_of(queue) as (node,):
+        await queue.run(node, lambda _, jobs: ([jobs.append(0) for _ in range(30)], jobs.delete(8), jobs.delete(20)))
+        while stored:
+            await queue.run(node, partial(read_rows, stored))
+    assert len(queue.seen) == 28
