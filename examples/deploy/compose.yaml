@@ -23,7 +23,7 @@ x-node: &node
   healthcheck:
     test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://localhost:8079/readyz')"]
     interval: 5s
-  stop_grace_period: 320s # longer than a hand-off (up to 300 s) and --drain-within (2 s)
+  stop_grace_period: 330s # longer than consumers (10 s), a hand-off (up to 300 s) and --drain-within (2 s)
   restart: on-failure # a node that was drained ends with status 0 and stays away
 
 services:

@@ -31,7 +31,7 @@ spec:
       labels: { app: ticker }
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "8079" }
     spec:
-      terminationGracePeriodSeconds: 320 # longer than a hand-off (up to 300 s) and --drain-within (2 s)
+      terminationGracePeriodSeconds: 330 # longer than consumers (10 s), a hand-off (up to 300 s) and --drain-within (2 s)
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
       topologySpreadConstraints:
         - maxSkew: 1

@@ -21,16 +21,18 @@ COUNTERS = [f"counter {number}" for number in range(24)]
 
 
 class Fleet:
-    def __init__(self, stack, storage):
+    def __init__(self, stack, storage, program=open_rooms):
         self.nodes = []
         self._stack = stack
         self._storage = storage
+        self._program = program
         self._names = (f"n{number}" for number in itertools.count())
 
     async def start(self, count, version):
         """Start nodes at once, and wait until all serve."""
         join = await self.nodes[0].wait_address() if self.nodes else "127.0.0.1:1"
-        run = "run", f"{open_rooms.__file__}:app", "--cluster", "shapes", "--listen", "127.0.0.1:0", "--admin", "off"
+        app = f"{self._program.__file__}:app"
+        run = "run", app, "--cluster", "shapes", "--listen", "127.0.0.1:0", "--admin", "off"
         place = {"cwd": version, "environ": {**environment(), "PYTHONPATH": str(version)}}
         for _ in range(count):
             options = "--name", next(self._names), "--join", join, "--storage", self._storage

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import anyio
@@ -40,6 +41,10 @@ def state(address, run, tmp_path):  # noqa: F811 - the fixture
     return run_command
 
 
+def without_answers(export):
+    return re.sub(r', "receipts": \{"count": 0, "answers": "[^"]+"\}', "", export).splitlines()
+
+
 def records_in(export):
     lines = [json.loads(line) for line in export.splitlines()]
     return [record for line in lines if "state" not in line for record in line.get("records", ())]
@@ -48,11 +53,11 @@ def records_in(export):
 def test_an_export_has_the_records_that_were_imported_also_those_without_a_declaration(state):
     status, out, _ = state("export", "chats")
     assert (status, records_in(out)) == (0, records_in(SAMPLE.read_text()))
-    assert [line for line in out.splitlines() if '"records": [' not in line] == [HEADER, EMPTY, KEY, END]
+    assert [line for line in without_answers(out) if '"records": [' not in line] == [HEADER, EMPTY, KEY, END]
 
 
 def test_an_export_without_records_has_version_2_too(state):
-    header, *lines = state("export", "chats", "--prefix", "e")[1].splitlines()
+    header, *lines = without_answers(state("export", "chats", "--prefix", "e")[1])
     assert (json.loads(header)["version"], lines) == (2, [EMPTY, '{"exported": 1}'])
 
 

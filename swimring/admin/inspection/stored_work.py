@@ -31,7 +31,7 @@ _ADVICE: Final = {
     "queues": (
         "a consumer fails, hangs or is too slow, and the later records of its key wait",
         "mend the handler; then `swimring state restart {words} --retry NAME` tries at once, "
-        "and `--drop NAME --record ID` deletes a record",
+        "with `--anew` also a call that may have taken effect, and `--drop NAME --record ID` deletes a record",
     ),
     "unconsumed": (
         "a deploy has removed or renamed their consumer; the records stay",
@@ -195,6 +195,8 @@ class _Writer:
             found += "; its consumer is parked"
         if queue.running_for >= LONG_WAIT:
             found += f"; its handler has run for {queue.running_for:,.0f} s with {tried}"
+        if queue.has_old_answer:
+            return f"{found}; {tried} may wait for ever, with {self._error(row)}"
         if row.error and not row.failures:
             return f"{found}; reading its records has failed with {self._error(row)}"
         return f"{found}; {tried} {self._failures(row)}" if row.failures else found

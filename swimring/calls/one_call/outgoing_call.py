@@ -13,6 +13,7 @@ A result on the fast path arrives decoded in ``value``. Every other outcome arri
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -51,6 +52,8 @@ class RareOptions(NamedTuple):
     """Whether the caller opens the call again if its stream breaks."""
     may_take_turn: bool = False
     """For a call that a block holds open: whether other calls to its key may have to wait for its end."""
+    watch: Callable[[], AbstractContextManager[None]] | None = None
+    """Surrounds a request with all its attempts."""
 
 
 _PLAIN: Final = RareOptions()

@@ -219,6 +219,7 @@ def _describe_queue(queue: Queue) -> dict[str, Any]:
         "first": queue.stored.first,
         "last": queue.stored.last,
         "is_paused": queue.stored.status == "paused",
+        "has_old_answer": queue.stored.has_old_answer,
         "running_for": queue.running_for,
         "has_consumer": queue.has_consumer,
     }

@@ -78,6 +78,11 @@ class Backlog:
         return self.records.log.written.last_ids.get(PAUSES + self.name, 0) % 2 == 1
 
     @property
+    def done_committed(self) -> int:
+        """The cursor of the last commit."""
+        return self.records.acknowledged.last_ids.get(DONE + self.name, 0)
+
+    @property
     def last_committed(self) -> int:
         """The id of the last record that would survive a crash."""
         return self.records.log.committed.last_ids.get(self.name, 0)

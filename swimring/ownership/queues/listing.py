@@ -52,6 +52,7 @@ def read_queue(key: bytes, reminder: StoredReminder, *, now: float, wall_ms: int
         next_in=max(0.0, reminder.due - now) if has_next_attempt else None,
         first=progress.first_tried,
         last=progress.last_tried,
+        has_old_answer=progress.has_old_answer,
     )
 
 

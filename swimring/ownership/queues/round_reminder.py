@@ -6,8 +6,8 @@ The reminder is all that the next round knows of this one. Its data is a `Progre
     none       the key has no such reminder       `go_on`, with no record     begins with an append
     armed      is_open, with a new window         the append, or `go_on`      begins without a commit of its own
     open       is_open                            `begin_round`, `note`       follows a crash: the window is in doubt
-    closed     a window, but not is_open          `fail`, `go_on`             repeats the record that was in hand
-    deferred   is_deferred, and a later due time  `go_on`                     begins at that time
+    closed     a window, but not is_open          `fail`, `put_off`           repeats the record that was in hand
+    deferred   is_deferred, and a later due time  `put_off`, `go_on`          begins at that time
 
 Invariant: the failures and the notes of the reminder belong to the records from ``first_tried`` to ``last_tried``, and
 end in the write that moves the cursor past these.
@@ -22,7 +22,7 @@ from typing import Final
 from swimring._internal.value_class import replace
 from swimring.errors import OwnershipLost
 from swimring.ownership.group_commit.open_state import OpenState
-from swimring.ownership.reminders.open_key import NextReminders
+from swimring.ownership.reminders.open_key import NextReminders, draw_chance
 from swimring.state import StoredReminder
 from swimring.state.consumers import Progress, progress_of, with_window, without_attempts
 
@@ -32,6 +32,10 @@ from .wake_ups import next_window
 
 _READ_AGAIN_AFTER: Final = 5.0
 """Seconds after a failed read of the window. That adds no failure, so the pauses of ``retry=`` would never grow."""
+_JITTER: Final = 0.2
+"""The greatest part by which the pause after a failure grows, so that queues which fail together retry apart."""
+_LEAST_PAUSES: Final = 0.0, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.0
+"""Seconds for a `Later` without a pause, by how often its record was put off before. It would spin otherwise."""
 
 
 def progress_in(reminder: StoredReminder, backlog: Backlog) -> Progress:
@@ -49,6 +53,8 @@ def begin_round(due: StoredReminder, backlog: Backlog, *, is_armed: bool, now: f
         due = with_window(due, progress, backlog.records.new_token(), size=backlog.consumer.window, now=now)
     else:
         is_in_doubt = progress.is_in_doubt or progress.is_open
+        if not is_in_doubt:
+            due, progress = due.with_age_renewed(now=now), progress._replace(is_exact=True)
         due = replace(due, data=progress._replace(is_open=True, is_in_doubt=is_in_doubt, is_deferred=False).to_data())
     return due.begin(now=now if due.began is None else due.began)
 
@@ -109,17 +115,20 @@ class RoundReminder:
         current = self.current()
         self.in_hand = batch
         self._appended_at, self._took_at = batch[0].stamp.written, self._clock()
-        has_failed = current.failures or current.notes or current.has_changed or current.error
-        was_cut_off = current.lost > 1 or (progress_of(current) or Progress()).is_in_doubt
+        stored = progress_of(current) or Progress()
+        has_failed = current.failures or current.notes or current.has_changed or current.error or stored.put_off
+        was_cut_off = current.lost > 1 or stored.is_in_doubt
         self._is_unnoted = not (has_failed or was_cut_off)
         if self._is_unnoted:
             return current
         progress = progress_in(current, self._backlog)
         if 0 < progress.last_tried < batch[0].id:  # what has failed was deleted or dropped
-            current = self._without_history(current, progress)
+            current = self._without_history(current)
+            progress = progress_in(current, self._backlog)
         since = self._appended_at or progress.since
         progress = progress._replace(since=since, first_tried=batch[0].id, last_tried=batch[-1].id)
-        current = replace(current, data=progress.to_data(), error=current.error if current.failures else "")
+        error = current.error if current.failures or progress.has_old_answer else ""
+        current = replace(current, data=progress.to_data(), error=error)
         self._reminders.update(current)
         return current
 
@@ -128,12 +137,19 @@ class RoundReminder:
         self.in_hand = []
         current = self.find()
         if current is not None and (current.has_changed or not self._is_unnoted):
-            progress = progress_in(current, self._backlog)._replace(first_tried=0, last_tried=0)
-            self._reminders.update(replace(self._without_history(current, progress), data=progress.to_data()))
+            self._reminders.update(self._without_history(current))
 
-    def _without_history(self, current: StoredReminder, progress: Progress) -> StoredReminder:
-        began = current.began if progress.is_in_doubt else self._clock()
-        return replace(without_attempts(current), attempt=self._begun.attempt, lost=min(current.lost, 1), began=began)
+    def _without_history(self, current: StoredReminder) -> StoredReminder:
+        old = progress_in(current, self._backlog)
+        is_in_doubt = old.is_in_doubt and not old.is_exact
+        progress = old._replace(is_in_doubt=is_in_doubt, first_tried=0, last_tried=0, put_off=0, has_old_answer=False)
+        return replace(
+            without_attempts(current),
+            data=progress.to_data(),
+            attempt=self._begun.attempt,
+            lost=min(current.lost, 1),
+            began=current.began if is_in_doubt else self._clock(),
+        )
 
     # ---------------------------------------------------------------------------------------------------------- commits
 
@@ -172,18 +188,16 @@ class RoundReminder:
 
     # --------------------------------------------------------------------------------------------- the end of the round
 
-    def go_on(self, current: StoredReminder, *, pause: float, notes: bytes) -> None:
-        """End the round without a failure. The next begins after ``pause``, and gets ``notes`` for the same records."""
+    def go_on(self, current: StoredReminder, *, pause: float) -> None:
+        """End the round with no record in hand. The next begins after ``pause``."""
         now = self._clock()
         due = now + pause if has_own_time(current, self._begun) else current.due
-        if self.in_hand:
-            current = self.note(current)
-        progress = self._narrowed(current)
+        progress = progress_in(current, self._backlog)
         has_doubt_left = progress.is_in_doubt and progress.done < progress.window
         has_history_left = progress.done < progress.last_tried  # a pause has come before the repetition
-        if self.in_hand or has_doubt_left or has_history_left:
+        if has_doubt_left or has_history_left:
             data = progress._replace(is_open=False, is_deferred=due > now).to_data()
-            self._reminders.update(replace(current, data=data, due=due, lost=0, notes=notes))
+            self._reminders.update(replace(current, data=data, due=due, lost=0))
         elif due > now:
             data = Progress(*progress[:3], is_deferred=True).to_data()
             self._reminders.update(StoredReminder(name=current.name, data=data, token=current.token, due=due))
@@ -195,17 +209,33 @@ class RoundReminder:
             self._reminders.remove(current)
             self._backlog.records.log.forget_recent()
 
+    def put_off(self, current: StoredReminder, *, pause: float, notes: bytes, report: str) -> None:
+        """End the round with a `Later` for the records in hand. ``report`` is stored as the queue's error."""
+        current = self.note(current)
+        old = progress_in(current, self._backlog)
+        progress = self._narrowed(current)._replace(put_off=old.put_off + 1, has_old_answer=bool(report))
+        now = self._clock()
+        if has_own_time(current, self._begun):
+            due = now + (pause or _LEAST_PAUSES[min(old.put_off, len(_LEAST_PAUSES) - 1)])
+            is_deferred = pause > 0
+        else:
+            due, is_deferred = current.due, current.due > now
+        error = report or ("" if old.has_old_answer else current.error)
+        data = progress._replace(is_open=False, is_deferred=is_deferred).to_data()
+        self._reminders.update(replace(current, data=data, due=due, lost=0, notes=notes, error=error))
+
     def fail(self, current: StoredReminder, failed: StoredReminder, *, notes: bytes) -> None:
         """End the round with ``failed``, which is the result of `note` with one more failure."""
         retry = self._backlog.consumer.retry
-        due = failed.due
-        if not has_own_time(current, self._begun):
-            due = current.due
-        elif not self.in_hand:
-            due = self._clock() + _READ_AGAIN_AFTER
+        now = self._clock()
+        pause = failed.due - now
+        if not self.in_hand:
+            pause = _READ_AGAIN_AFTER
         elif retry:
-            due = self._clock() + retry[min(current.failures, len(retry) - 1)]
+            pause = retry[min(current.failures, len(retry) - 1)]
+        pause *= 1 + _JITTER * draw_chance(self._working)
+        due = now + pause if has_own_time(current, self._begun) else current.due
         # If the storage has not returned the window, that is no attempt of its first record.
         failures = failed.failures if self.in_hand else current.failures
-        data = self._narrowed(current)._replace(is_open=False).to_data()
+        data = self._narrowed(current)._replace(is_open=False, has_old_answer=False).to_data()
         self._reminders.update(replace(failed, due=due, failures=failures, data=data, notes=notes))

@@ -80,7 +80,8 @@ def next_window(lease: Lease, reminder: StoredReminder, progress: Progress, *, s
     armed = with_window(reminder, progress, records.new_token(), size=size, now=now)
     armed = replace(armed, due=now, lost=1, is_parked=False)
     key = lease.holder  # an operator's command holds a lease too, and runs no consumer
-    if not isinstance(key, Activation) or lease.state is not State.OPEN or records.context.reminders_paused.value:
+    may_begin = lease.state is State.OPEN and not records.context.reminders_paused.value
+    if not isinstance(key, Activation) or not may_begin or key.table.context.queues_held.is_set():
         return replace(armed, lost=0, began=None, data=Progress(*progress[:3]).to_data())
     key.work(Armed).names.add(reminder.name)
     records.log.keep_recent()  # the round then needs no query for the records that were just appended

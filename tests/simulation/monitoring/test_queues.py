@@ -89,7 +89,7 @@ async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_s
     (words,) = await found(port)
     assert words.startswith("its queue letters has 2 records, and the oldest has waited for 100 s")
     assert words.endswith("record 2 has failed once, last with ConnectionError")
-    assert (await due(port)).consumers == ((b"ada", "letters", 2, 2, 2, 1, "ConnectionError: MARK", False),)
+    assert (await due(port)).consumers == ((b"ada", "letters", 2, 2, 2, 1, "ConnectionError: MARK", False, False),)
 
     mail.is_mended = True
     await restart(port, retry=("letters", None))
@@ -339,5 +339,5 @@ async def test_failing_keys_that_do_not_fit_into_memory_stay_closed_until_their_
     assert len((await port.findings())["queues"]) > 20  # also the closed keys
 
     mail.is_mended = True
-    await trio.sleep(52)
+    await trio.sleep(92)
     assert len(mail.sent) == 40
