@@ -2,11 +2,12 @@
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
 
-from swimring import CallError, Request, Service
+from swimring import CallError, Request, Service, SwimringError
 
 KINDS = {
     "plain": {"once": False},
@@ -132,3 +133,52 @@ async def test_background_tasks_outlast_running_writes_for_half_of_drain_within(
         await trio.sleep_until(began + 30)
         nursery.cancel_scope.cancel()
     assert ended == [pytest.approx(began + kept_for, abs=4)]
+
+
+@pytest.mark.parametrize("way", ["drain", "leave", "remove_service"])
+@pytest.mark.parametrize("action", ["call", "call without a key", "long poll", "broadcast", "lookup"])
+async def test_a_task_that_outlasts_its_service_ends_where_it_would_fail(cluster, caplog, way, action):
+    app, failures, ended = Service("mail"), [], {}
+    app.own_keys(int, durable=True)
+
+    @app.on("wait")
+    async def wait(request: Request, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    async def work(node):
+        match action:
+            case "call" | "call without a key":
+                await node.within(1).call(wait, "k" if action == "call" else None, 0)
+            case "long poll":
+                await node.call(wait, None, 50)
+            case "broadcast":
+                await node.broadcast("load")
+
+    @app.task
+    async def take_work(node) -> None:
+        while True:
+            await trio.sleep(0.5)
+            if action == "lookup" and way != "remove_service":
+                node.lookup("k")
+            try:
+                await work(node)
+            except (SwimringError, trio.TooSlowError) as error:
+                failures.append(error)
+
+    @app.task
+    async def hold_connection(node) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended["connection"] = trio.current_time()
+
+    (one,) = await cluster.start(1, app, drain_within=40)
+    await cluster.start(1, Service("front"))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.node.call, wait, None, 12)  # as of a web request, which needs the connection
+        await trio.sleep(1.2)
+        began = trio.current_time()
+        await {"drain": one.drain, "leave": one.node.leave}.get(way, partial(one.node.remove_service, "mail"))()
+    await trio.sleep(0.1)
+    assert (failures, "crashed" in caplog.text) == ([], False)
+    assert ended["connection"] - began == pytest.approx(10.8, abs=0.1)
