@@ -1,4 +1,4 @@
-"""A write that waits for more than its own key has to say whether it outlasts its caller."""
+"""A write has to say what an error does to it, and if it waits for others, whether it outlasts its caller."""
 
 import textwrap
 from types import SimpleNamespace
@@ -94,3 +94,50 @@ def test_the_implementation_says_the_word_and_its_contract_need_not():
     with pytest.raises(ConfigError, match="cancellable"):
         app.implements(declared)(buy)
     assert app.implements(declared, cancellable=False)(buy).once
+
+
+WRITES = [
+    "keys.of(request).state += 1",
+    "request.own.state = 1",
+    "mine = module.keys.of(request)\nprint(mine.state)",
+    "notes.of(request).append('x')",
+    "notes.of(request).put(1, 'x')",
+    "notes.of(request).delete(1)",
+    "await request.own.send(other, 'k')",
+]
+
+
+@pytest.mark.parametrize("body", WRITES)
+@pytest.mark.parametrize("word", [{"once": False}, {"idempotent": True}, {"shared": True}], ids=str)
+def test_a_handler_that_can_change_its_key_needs_a_word_about_errors(body, word):
+    app, buy = handler(body)
+    with pytest.raises(ConfigError, match=r"once=True for a write .* once=False if"):
+        app.on("buy")(buy)
+    assert not app.on("buy", **word)(buy).once
+
+
+@pytest.mark.parametrize("body", ["print(request.own.view)", "await request.own.delete()", "other.state = [].append"])
+def test_any_other_handler_needs_none(body):
+    app, buy = handler(body)
+    assert not app.on("buy")(buy).once
+
+
+def test_the_implementation_says_once_false_and_only_its_contract_once_true():
+    app, buy = handler(WRITES[0])
+    declared = Service("shop", contract=True).on("buy")(buy)
+    for options in {}, {"once": True}:
+        with pytest.raises(ConfigError, match="once=True"):
+            app.implements(declared, **options)(buy)
+    assert not app.implements(declared, once=False)(buy).once
+
+
+def test_a_consumer_with_a_block_of_its_own_needs_once_false():
+    notes = Service("shop").own_keys(int, durable=True).records("notes", str)
+
+    async def note(request, record):
+        async with request.own.turn():
+            request.own.state += 1
+
+    with pytest.raises(ConfigError, match=r"record\.finish\(\)"):
+        notes.consume()(note)
+    assert notes.consume(once=False)(note) is note

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from types import FunctionType, MethodType
-from typing import Any
+from typing import Any, Final
 
 
 class _Known(Enum):
@@ -21,10 +21,21 @@ class _Known(Enum):
     REQUEST = auto()
     OF = auto()
     """The method ``keys.of``."""
+    RECORDS_OF = auto()
     OWN = auto()
+    RECORDS = auto()
     OWN_METHOD = auto()
     OWN_CALL = auto()
     """The result of an `OWN_METHOD`."""
+
+
+_CHANGES: Final = {
+    (_Known.OWN, "state"),
+    (_Known.OWN, "send"),
+    (_Known.RECORDS, "append"),
+    (_Known.RECORDS, "put"),
+    (_Known.RECORDS, "delete"),
+}
 
 
 def waits_for_others(function: object) -> bool:
@@ -34,10 +45,19 @@ def waits_for_others(function: object) -> bool:
     return any(_begins_wait(step) and top is not _Known.OWN_CALL for step, top in _follow(function))
 
 
-def uses_of_own(function: object) -> set[str]:
-    """Return the attributes of its key or its records that ``function`` names. Those of its helpers are missing."""
+def takes_block(function: object) -> bool:
+    """Return whether the handler ``function`` names ``own.turn``. Its helpers are not read."""
+    return (_Known.OWN, "turn") in _uses(function)
+
+
+def can_change_key(function: object) -> bool:
+    """Return whether the handler ``function`` names ``own.state``, edits records or sends. Its helpers are not read."""
+    return not _CHANGES.isdisjoint(_uses(function))
+
+
+def _uses(function: object) -> set[tuple[_Known, str]]:
     steps = _follow(function)
-    return {step.argval for step, top in steps if top is _Known.OWN and step.opname in {"LOAD_ATTR", "STORE_ATTR"}}
+    return {(top, step.argval) for step, top in steps if type(top) is _Known and step.opname.endswith("_ATTR")}
 
 
 def _follow(function: object) -> Iterator[tuple[dis.Instruction, object]]:
@@ -95,24 +115,23 @@ def _results(
             callee = _peek(stack, 1 - effect)
             if callee is _Known.OF:
                 return [_Known.OWN]
+            if callee is _Known.RECORDS_OF:
+                return [_Known.RECORDS]
             if callee is _Known.OWN_METHOD:
                 return [_Known.OWN_CALL]
     return []
 
 
 def _attribute(value: object, name: str) -> object:
-    if value is _Known.OWN:
+    if value is _Known.OWN or value is _Known.RECORDS:
         return _Known.OWN_METHOD
     if value is _Known.REQUEST and name == "own":
         return _Known.OWN
-    if name == "of" and _of_returns_own(value):
+    if name == "of" and hasattr(type(value), "_of_wraps_own"):  # it returns the key, or a recipe's handle of the key
         return _Known.OF
+    if name == "of" and hasattr(type(value), "_of_wraps_records"):
+        return _Known.RECORDS_OF
     return inspect.getattr_static(value, name, None)  # runs no code of the program
-
-
-def _of_returns_own(value: object) -> bool:
-    """Return whether ``value.of(request)`` returns the handler's key, its records, or a recipe's handle of the key."""
-    return hasattr(type(value), "_of_wraps_own")
 
 
 def _peek(stack: list[Any], depth: int = 1) -> object:

@@ -140,7 +140,30 @@ async def test_a_generator_that_no_failed_call_has_read_stays_a_source(node):
         await node.call(absent.with_streams(file=source), "k")
     upload = store.with_streams(file=source)
     assert await node.call(upload, "k") == 40
-    assert await node.call(upload, "k") == 0  # after a success it is empty
+    with pytest.raises(LocalProtocolError, match="make a new one"):  # it would upload nothing
+        await node.call(upload, "k")
+
+
+@pytest.mark.parametrize("kind", ["generator", "generator that never waits", "memory channel"])
+async def test_of_two_calls_only_one_gets_an_iterator_unless_it_is_a_memory_channel(node, kind):
+    async def upload():
+        with suppress(LocalProtocolError):
+            sizes.append(await node.call(store.with_streams(file=source), "k"))
+
+    async def at_once():
+        yield bytes(40)
+
+    sending, receiving = trio.open_memory_channel(0)
+    sizes, source = [], {"generator": chunks(), "memory channel": receiving}.get(kind) or at_once()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(upload)
+        nursery.start_soon(upload)
+        with sending:
+            await trio.sleep(1)
+            for _ in range(4 if source is receiving else 0):
+                await sending.send(bytes(10))
+            await trio.sleep(1)
+    assert (sum(sizes), len(sizes)) == (40, 2 if kind == "memory channel" else 1)
 
 
 async def test_an_ordinary_generator_of_objects_goes_on_with_a_warning_unless_it_has_finished(node, caplog):

@@ -274,3 +274,26 @@ async def test_an_upload_that_ends_its_stream_itself_is_saved_when_its_caller_le
         assert [piece async for piece in stream] == []
     await trio.sleep(2)
     assert await ledger.saved() == [3]
+
+
+@pytest.mark.parametrize("has_turn", [True, False], ids=["handler", "block"])
+@pytest.mark.parametrize("options", [{}, {"idempotent": True}, {"once": False}], ids=str)
+async def test_a_change_that_stays_behind_a_failure_is_logged_unless_once_is_false(cluster, caplog, has_turn, options):
+    ledger = Ledger(one_at_a_time=has_turn)
+
+    async def debit(own, cents):
+        async with own.turn():
+            own.state.extend(cents)
+            await trio.sleep(1)
+            raise ValueError
+
+    @ledger.on("fail", **options)
+    async def fail(request: Request, cents: list[int]) -> None:
+        await debit(request.own, cents)
+
+    node = await ledger.start(cluster)
+    for cents, warnings in ([], 0), ([-30], 1), ([-5], 1):
+        with pytest.raises(ValueError):
+            await node.call(fail, "k", cents)
+        assert caplog.text.count("and the change stays") == (0 if "once" in options else warnings)
+    assert await ledger.saved() == [-30, -5]
