@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 
 from swimring.testing import open_real_cluster
@@ -15,9 +16,9 @@ PAUSE = 20
 
 
 @asynccontextmanager
-async def three_nodes(postgres):
+async def three_nodes(postgres, pause=PAUSE):
     """Yield the cluster, one of its processes, ten keys of that process, and a caller."""
-    with trio.fail_after(HANGS + PAUSE):
+    with trio.fail_after(HANGS + pause):
         async with open_real_cluster(storage=postgres.url()) as cluster:
             owner, other, _ = await cluster.start(3, app, gradual=False)
             await cluster.settled()
@@ -65,3 +66,19 @@ async def test_no_handler_ships_a_parcel_again_after_a_pause(tcp_postgres, tmp_p
         assert {cluster.owner_of(order) for order in orders} == {owner}
         await ship_all(orders)
     assert sorted(carrier.read_text().split()) == sorted(orders)
+
+
+@pytest.mark.release
+async def test_a_call_in_the_socket_of_a_process_that_stops_for_100_seconds_counts_once(tcp_postgres):
+    async with three_nodes(tcp_postgres, pause=100) as (cluster, owner, [warm, *wallets], node):
+        await node.call(put, warm, [])  # opens the connection
+        owner.pause()
+        resumes_at = trio.current_time() + 100
+        await node.at_once(len(wallets)).for_each(wallets, lambda wallet: node.call(put, wallet, ["coin"]))
+        await trio.sleep_until(resumes_at)
+        for wallet in wallets:
+            await node.call(put, wallet, ["later"])  # with this write, the key forgets the first answer
+        owner.resume()
+        await cluster.settled()
+        await trio.sleep(5)
+        assert [await node.call(read, wallet) for wallet in wallets] == [["coin", "later"]] * len(wallets)

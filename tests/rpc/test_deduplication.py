@@ -152,7 +152,7 @@ async def test_a_noted_answer_is_taken_without_a_call(autojump_clock, caplog):
 async def test_guessed_call(autojump_clock, caplog):
     receiver = Receiver(FORGOTTEN_ANSWER, "paid")
     assert await receiver.request(step(are_complete=False)) == "paid"
-    assert (receiver.ages, events_in(caplog)) == ([600.0, None], ["once.uncertain"])
+    assert (receiver.ages, events_in(caplog)) == ([600.0, 0.0], ["once.uncertain"])
 
 
 @pytest.mark.parametrize("doubt", ["it was sent", "a later attempt may run"])
@@ -170,14 +170,15 @@ async def test_handlers_guess(autojump_clock, caplog, kind):
     with suppress(Overloaded):
         await receiver.request(derive_ids(kind(caller=b"a caller", number=1, age=600.0)))
     is_guessed = kind is AttemptCallId
-    assert (receiver.ages[1:], events_in(caplog)) == ([None] * is_guessed, ["once.uncertain"] * is_guessed)
+    assert (receiver.ages[1:], events_in(caplog)) == ([0.0] * is_guessed, ["once.uncertain"] * is_guessed)
 
 
-async def test_resent_failure(autojump_clock, caplog):
+@pytest.mark.parametrize(("refusals", "ages", "events"), [(1, [600, 0], []), (2, [600, 0, None], ["once.uncertain"])])
+async def test_resent_failure(autojump_clock, caplog, refusals, ages, events):
     notes = await notes_after(step(age=None), HandlerFailed(type_name="Declined", message=""))
-    receiver = Receiver(FORGOTTEN_ANSWER, "paid")
+    receiver = Receiver(*[FORGOTTEN_ANSWER] * refusals, "paid")
     assert await receiver.request(step(notes)) == "paid"
-    assert (receiver.ages, events_in(caplog)) == ([600.0, None], [])
+    assert (receiver.ages, events_in(caplog)) == (ages, events)
 
 
 async def test_endless_attempt(autojump_clock, caplog, monkeypatch):

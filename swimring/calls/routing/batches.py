@@ -80,11 +80,12 @@ class Batch:
         router = self._router
         traceparent = current_context()
         deadline = min(self.scopes.deadline(), calls[0].own_deadline)
+        began = router.event_loop.boot_time()
         for call in calls:
             call.traceparent = traceparent
             call.deadline = deadline
             if once:
-                call.once = router._numbers.begin(call.ns, call.key, now=self.began)
+                call.once = router._numbers.begin(call.ns, call.key, now=began)
         with suppress(LocalProtocolError):  # a call that cannot be sent at all raises it when it goes alone
             self._outbound.send_batch(calls)
         for call in calls:

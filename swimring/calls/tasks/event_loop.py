@@ -107,6 +107,8 @@ class EventLoop:
     """Raise if cancelled. Waiting, or `checkpoint`, has to follow."""
     now: Callable[[], float]
     """The clock, in seconds."""
+    time_slept: Callable[[], float]
+    """The seconds for which the machine has slept so far, and `now` has stood."""
     deadline: Callable[[], float]
     """The earliest deadline of the scopes around the current task."""
     wakeup: Callable[[], Wakeup]
@@ -158,6 +160,10 @@ class EventLoop:
     """Wait until the task that has opened the current task's nursery has ended. None if another one may close that."""
     is_cancelled: Callable[[], bool] = _cannot_tell
     """Return False if the current task is certainly not cancelled, so that `cancelled` is an error of its code."""
+
+    def boot_time(self) -> float:
+        """Return `now` plus the machine's sleep. The age of a call counts it, since its owner forgets meanwhile."""
+        return self.now() + self.time_slept()
 
     def failure_in(self, error: BaseException) -> tuple[Exception | None, BaseException | None]:
         """Split what a function of the application raised: see `swimring.errors.failure_in`."""

@@ -87,9 +87,9 @@ class IfForgotten(Enum):
     FAIL = auto()
     """The work gets the refusal."""
     RESEND = auto()
-    """Send it as a first call, and log nothing. `RULES` says at each use why that is allowed."""
+    """Send it with the age 0, and log nothing. `RULES` says at each use why that is allowed."""
     GUESS = auto()
-    """Send it as a first call, and log it: an attempt without notes may have made it, but probably has not."""
+    """Send it with the age 0, and log it: an attempt without notes may have made it, but probably has not."""
 
 
 class Rule(NamedTuple):
@@ -111,8 +111,8 @@ RULES: Final[dict[tuple[Outcome | None, bool], Rule]] = {
     (Outcome.IN_DOUBT,  True):  Rule(Plan.REPEAT, Plan.REPEAT,    Plan.AMBIGUOUS, IfForgotten.FAIL),
     (Outcome.IN_DOUBT,  False): Rule(Plan.REPEAT, Plan.REPEAT,    Plan.AMBIGUOUS, IfForgotten.FAIL),
     # It has not counted, unless in a later attempt without notes. A resumed job disregards that, and reports nothing.
-    # RESEND is safe for the called key, which was rolled back. But the calls that its handler makes then have no age
-    # either, and count again if their owners' tables have forgotten them.
+    # RESEND is safe for the called key, which was rolled back. The calls of its handler get an age too, and so find
+    # their receipts. But that age is too low for keys in memory, where they count again if they are forgotten.
     (Outcome.FAILED,    True):  Rule(Plan.RETRY,  Plan.RETRY,     Plan.FIRST,     IfForgotten.RESEND),
     (Outcome.FAILED,    False): Rule(Plan.REPEAT, Plan.REPEAT,    Plan.FIRST,     IfForgotten.GUESS),
     # It has counted. Only a resumed job sends it: with the noted answer, its next piece of work would be skipped.
@@ -210,7 +210,7 @@ class AfterError(Enum):
     NEXT_GENERATION = auto()
     """Send the call under a new id, since the owner would answer the present one with its stored error for ever."""
     GUESS = auto()
-    """Send it once more, without an age, and log that it may count twice."""
+    """Send it once more, with the age 0, and log that it may count twice."""
 
 
 def plan_after_error(outer: CallId, error: CallError, *, may_have_run: bool) -> AfterError:

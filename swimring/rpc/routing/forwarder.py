@@ -21,6 +21,7 @@ from swimring.identity import Key
 from swimring.instrument import Instrument, Instruments
 from swimring.mux import CallHeader, decode_failure
 from swimring.policies import MAX_HOPS
+from swimring.rpc.deduplication.inner_calls import AgeIfPaused
 from swimring.rpc.incoming.inbound_calls import IncomingCall, handler_span
 from swimring.rpc.incoming.load_shedding import DIRECT
 from swimring.rpc.pool.connection_pool import Peer, Pool
@@ -63,10 +64,18 @@ class Forwarding:
         me: str,
         view: Rebalancer,
         pool: Callable[[], Pool | None],
+        wait_for_caller: Callable[[IncomingCall], Awaitable[None]],
+        age_if_paused: AgeIfPaused,
         instruments: Instruments | None = None,
         load_control: bool = True,
     ) -> None:
-        """Use the connections of ``pool``. While there is no pool, no call is handed on."""
+        """Use the connections of ``pool``. While there is no pool, no call is handed on.
+
+        ``wait_for_caller`` holds a call that has lain through a pause of this process, until it is known that its
+        client has not repeated it through another node.
+        """
+        self._wait_for_caller = wait_for_caller
+        self._age_if_paused = age_if_paused
         self._me = me
         self._view = view
         self._pool = pool
@@ -138,7 +147,9 @@ class Forwarding:
             peer = await self._reach_in_order(pool, target, origin)
         else:
             peer = await pool.peer(target.name, target.address, target.generation)
-        return await _forward(pool, peer, target, incoming, traceparent)
+        await self._wait_for_caller(incoming)  # behind the dial, during which this process may pause as well
+        waited = self._age_if_paused(incoming) or TRIO.now() - incoming.arrived
+        return await _forward(pool, peer, target, incoming, traceparent, waited=waited)
 
     async def _reach_in_order(self, pool: Pool, target: Member, origin: tuple[str, str, Key | None]) -> Peer:
         """Return the peer after the earlier casts of ``origin`` have got it. A dial wakes its tasks in any order."""
@@ -170,7 +181,7 @@ class Forwarding:
 
 
 async def _forward(
-    pool: Pool, peer: Peer, target: Member, incoming: IncomingCall, traceparent: str | None
+    pool: Pool, peer: Peer, target: Member, incoming: IncomingCall, traceparent: str | None, *, waited: float
 ) -> ForwardedReply:
     hops = incoming.header.hops + 1
     onward = replace(incoming.header, hops=hops, traceparent=traceparent, input_note=incoming.input_note)
@@ -182,7 +193,7 @@ async def _forward(
         is_repetition = onward.once is not None and onward.once.age is not None
         onward = replace(onward, forward=False, idempotent=onward.idempotent and is_repetition)
     if onward.once is not None and onward.once.age is not None:  # the time since its first attempt has grown here
-        onward = replace(onward, once=replace(onward.once, age=onward.once.age + TRIO.now() - incoming.arrived))
+        onward = replace(onward, once=replace(onward.once, age=onward.once.age + waited))
     try:
         return await peer.forward(onward, incoming.body)
     except ConnectionLost as error:

@@ -30,6 +30,7 @@ from swimring.calls.streams.stream_sources import ThreadedFile
 from swimring.calls.tasks.call_scopes import scopes_around
 from swimring.calls.tasks.task_beside import wait_parent_ended
 from swimring.containment import is_task_cancelled
+from swimring.machine_sleep import time_slept
 from swimring.net.threads import threads_for
 
 from .held_turns import held_turns, hold_turns
@@ -187,6 +188,7 @@ TRIO: Final = EventLoop(
     checkpoint=trio.lowlevel.checkpoint,
     checkpoint_if_cancelled=trio.lowlevel.checkpoint_if_cancelled,
     now=trio.current_time,
+    time_slept=time_slept,
     deadline=trio.current_effective_deadline,
     wakeup=Wakeup,
     park=_park,
