@@ -3,15 +3,12 @@
 A simulation has one process, and so one hash seed and one release.
 """
 
-import itertools
 import signal
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
 
-from swimring import CallError
-from swimring.admin.inspection.documents import read_key_document
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT
 from tests.support.releases import overflowing_senders as senders
@@ -108,38 +105,21 @@ async def test_a_roll_from_the_previous_release_and_back_loses_and_doubles_nothi
         assert await bank.finish() == dict.fromkeys(bank.names, (-100, 100))
 
 
-async def test_an_overflow_begins_after_the_roll_and_waits_through_a_rollback(previous, tmp_path):
-    async def wait_error(mesh, key, words):
-        while words not in str(await read_key_document(mesh.request, "wallets", key.encode())):  # noqa: ASYNC110
-            await trio.sleep(0.2)
-
+async def test_an_overflow_arrives_whole_after_a_roll_and_a_rollback(previous, tmp_path):
     async def stop(node):
         node.signal(signal.SIGTERM)
         assert await node.wait_ended() == 0, node.said
 
     async with open_bank(tmp_path) as bank:
         old = await bank.start(previous, program=senders)
+        async with connect(await old.wait_address(), cluster="wallets") as mesh:
+            await mesh.call(senders.send, "ada", 0, 12)
         new = await bank.start(ROOT, program=senders)
+        await stop(old)
         async with connect(await new.wait_address(), cluster="wallets") as mesh:
-            await mesh.wait_ring("wallets", nodes=2)
-            keys = (key for key in map(str, itertools.count()) if mesh.lookup(key, service="wallets").name == "n1")
-            kept, deleted = next(keys), next(keys)
-            with pytest.raises(CallError, match=r"announce release 0\.18"):
-                await mesh.call(senders.send, kept, 0, 12)
-            await stop(old)
-            await mesh.wait_ring("wallets", nodes=1)
-            for key in kept, deleted:
-                await mesh.call(senders.send, key, 0, 12)
+            await mesh.call(senders.send, "ada", 12, 12)
         old = await bank.start(previous, program=senders)
         await stop(new)
         (tmp_path / "gate").touch()
         async with connect(await old.wait_address(), cluster="wallets") as mesh:
-            await mesh.call(senders.send, kept, 12, 2, 10)
-            await mesh.call(senders.delete, deleted)
-            await wait_error(mesh, kept, "damaged")
-        new = await bank.start(ROOT, program=senders)
-        await stop(old)
-        async with connect(await new.wait_address(), cluster="wallets") as mesh:
-            await mesh.call(senders.send, kept, 14, 12)
-            assert await senders.wait_received(mesh, kept, 26) == [*range(26)]
-            await wait_error(mesh, deleted, "the arguments of this sent call are lost")
+            assert await senders.wait_received(mesh, "ada", 24) == [*range(24)]

@@ -46,9 +46,11 @@ def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
         and not isinstance(node.ops[0], (ast.Is, ast.IsNot))
         and not re.search(r"'|ssl\.", ast.unparse(node))  # the protocols of HTTP and TLS
     ]
-    allowed = re.compile(rf".*protocol (<|>=) (PROTOCOL_{PROTOCOL}|19|18|OLDEST_PROTOCOL)")
+    allowed = re.compile(rf".*protocol (<|>=) (PROTOCOL_{PROTOCOL}|OLDEST_PROTOCOL)")
     assert branches
     assert [branch for branch in branches if not allowed.fullmatch(branch[1])] == []
+    sources = (path.read_text(encoding="utf-8") for path in [*MODULES, *(ROOT / "swimring").rglob("*.js")])
+    assert {number for source in sources for number in re.findall(r"PROTOCOL_(\d+)", source)} == {str(PROTOCOL)}
 
 
 def test_the_protocol_is_the_minor_number_of_the_release() -> None:

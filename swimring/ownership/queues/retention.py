@@ -111,8 +111,8 @@ def _visit(declared: Records[Any], records: RecordAccessor, id_: RecordId, store
     if began is None:
         if has_had_consumer and is_behind_cursor(declared, id_, counters):
             return math.inf  # it waits for a consumer that a deploy has removed
-        if (stamp := stamp_of(stored) or records.new_stamp()) is not None:
-            records.log.tend(name, id_, with_stamp(stamp._replace(kept_from=now), without_stamp(stored)))
+        stamp = stamp_of(stored) or records.new_stamp()
+        records.log.tend(name, id_, with_stamp(stamp._replace(kept_from=now), without_stamp(stored)))
         return stays_for(declared.keep)
     if (left := began + stays_for(declared.keep) - now / 1000) > 0:
         return left

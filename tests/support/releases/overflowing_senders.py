@@ -25,11 +25,6 @@ async def receive(request: Request, number: int, load: bytes, size: int) -> None
     keys.of(request).state.append(number if len(load) == size else -1)
 
 
-@app.on("delete", once=True)
-async def delete(request: Request) -> None:
-    await keys.of(request).delete()
-
-
 @app.on("follow")
 async def follow(request: Request):
     own = keys.of(request)

@@ -5,15 +5,11 @@ With ``$SEATS``, a payment has a set. With ``$NOTE``, it has a further field wit
 
 import os
 from dataclasses import dataclass
-from inspect import signature
 
 import trio
 
 from swimring import Reminder, Request, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
-
-CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
-"""Releases before 0.18 refuse the word."""
 
 Seats = set[str] if "SEATS" in os.environ else list[str]
 WAYS = ("step", "failing step", "handler", "reminder")
@@ -57,7 +53,7 @@ async def move(node, name, *, fails=False):
     await node.call(add, f"payee of {name}", payment(100))
 
 
-@shop.on("move", once=True, **CANCELLABLE)
+@shop.on("move", once=True, cancellable=True)
 async def move_here(request: Request, payment: Payment) -> None:
     await move(request.node, request.key)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator
-from inspect import signature
 from typing import Any
 
 import trio
@@ -12,9 +11,6 @@ import trio
 from swimring import CallError, Request, Service
 from swimring.testing import run_simulation
 from tests.tools.differential import open_cluster_without_jitter
-
-CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
-"""Releases before 0.18 refuse the word."""
 
 KEYS = [f"k{number}" for number in range(8)]
 CLUSTER_READY_WITHIN = 10
@@ -44,7 +40,7 @@ def draw_service(rng: random.Random, lines: list[str]) -> Service:
             return request.own.state
 
     app.on("add", once=False)(add)
-    app.on("add once", once=True, **CANCELLABLE)(add)
+    app.on("add once", once=True, cancellable=True)(add)
 
     @app.on("read", shared=True)
     async def read(request: Request, takes: float) -> int:

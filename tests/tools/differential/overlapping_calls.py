@@ -8,7 +8,6 @@ lines are sorted. So the outcomes do not depend on how the simulation draws its 
 from __future__ import annotations
 
 import random
-from inspect import signature
 from typing import Any
 
 import trio
@@ -18,9 +17,6 @@ from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 from tests.support.state.scripted_handlers import Account, Declined, Script
 from tests.tools.differential import keep_task_order
-
-CANCELLABLE = {"cancellable": True} if "cancellable" in signature(Service.on).parameters else {}
-"""Releases before 0.18 refuse the word."""
 
 KEYS = 60
 WORDS = [
@@ -65,7 +61,7 @@ async def durable_races(seed: int) -> list[str]:
             await script.do(word if word[0].isdigit() else f"turn:{word}")
         return script.answer, script.own.checkpoints, script.bookings.last_id
 
-    once = app.on("once", once=True, **CANCELLABLE)(handle)
+    once = app.on("once", once=True, cancellable=True)(handle)
     plain = app.on("plain")(handle)
 
     async def call(key: str, words: str, patience: float = 60) -> None:
