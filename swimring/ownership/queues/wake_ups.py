@@ -36,13 +36,14 @@ def with_wake_ups(lease: Lease, owned: OwnedKeys[Any], reminders: Reminders) -> 
     records = lease.records
     if records is None:
         return reminders
+    counters = records.log.written.last_ids
     for name, declared in owned.record_kinds.items():
-        if name not in records.log.written.last_ids:
+        if name not in counters:
             continue
         if declared.consumer is not None:
             old = _find(reminders, name, "")
             new = _for_consumer(lease, records, name, old, size=declared.consumer.window)
-            if PAUSES + name in records.log.written.last_ids:
+            if PAUSES + name in counters:
                 new = _for_pause(lease, records, name, new)
             reminders = _put(reminders, old, new)
         if declared.keep is not None and declared.keep < math.inf:

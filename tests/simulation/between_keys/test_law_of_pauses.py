@@ -5,13 +5,16 @@ had of its own goes on behind the pause. `tests/compatibility/test_rolled_pauses
 """
 
 import json
+import random
 from collections import defaultdict
 
 import pytest
 import trio
 
 from swimring import Later, Request, Service
+from swimring.ownership.queues.backlog import Backlog
 from swimring.service import builtin_api
+from tests.support.state.queues import Queue
 from tests.support.system.simulated_commands import run_simulated
 
 OWN_WAIT, PAUSE = 100, 40
@@ -142,6 +145,46 @@ async def test_a_pause_holds_until_resume_and_no_longer(cluster, event, options,
             assert after[0][0] < resumed_at[key] + 0.5, key
         finished = [number for _, ids, _ in post.runs[key][is_repeated:] for number in ids]
         assert finished == ([1] if key == "empty" else [1, 2, 3, 4]), key
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 3}], ids=["records", "batches"])
+async def test_pauses_that_meet_each_step_of_a_round_keep_the_law(cluster, options, monkeypatch):
+    rng, is_paused, not_before, broken = random.Random(0), False, {}, []
+
+    async def work(queue, request, due):
+        records = due if options else [due]
+        if is_paused or trio.current_time() < not_before.get(records[0].id, 0):
+            broken.append(records[0].id)
+        await trio.sleep(rng.choice([0, 0.003, 0.05]))
+        if rng.random() < 0.3:
+            not_before[records[0].id] = trio.current_time() + 0.09
+            raise Later(0.1)
+        async with due.finish():
+            request.own.state.extend(record.value for record in records)
+
+    async def read_slowly(*arguments, read=Backlog.read, **keywords):
+        await trio.sleep(rng.choice([0, 0.05]))
+        return await read(*arguments, **keywords)
+
+    monkeypatch.setattr(Backlog, "read", read_slowly)
+    queue = Queue(work, **options)
+    node = await queue.start(cluster)
+    for number in range(40):
+        await node.call(queue.add, "k", [number])
+        await queue.run(node, lambda _, jobs: jobs.pause())
+        is_paused = True
+        await trio.sleep(rng.choice([0, 0.01, 0.2]))
+        is_paused = False
+        await queue.run(node, lambda _, jobs: jobs.resume())
+        if rng.random() < 0.5:
+            await trio.sleep(0.02)
+            await queue.run(node, lambda _, jobs: jobs.pause())
+            is_paused = True
+            await trio.sleep(0.1)
+    is_paused = False
+    await queue.run(node, lambda _, jobs: jobs.resume())
+    await trio.sleep(10)
+    assert (await node.call(queue.state, "k"), broken) == ([*range(40)], [])
 
 
 @pytest.mark.swimring_allow_gaps
