@@ -66,9 +66,13 @@ async def post(node, mails, *receivers):
 
 
 async def test_mails_are_sent_in_order_through_a_crash(cluster, program, provider):
-    mails = program()
+    mails = program("is_held")
     node = await begin(cluster, mails.app)
+    await node.call(mails.hold, "acme", is_held=True)
     await post(node, mails, *["ada"] * 10)
+    assert not provider.attempts
+    await node.call(mails.hold, "acme", is_held=False)
+    await trio.sleep(0.2)
     cluster.owner_of("acme").crash()
     await trio.sleep(60)
     assert [*provider.sent.values()] == [*map(str, range(10))]
