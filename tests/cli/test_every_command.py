@@ -25,7 +25,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "command-line.md"
 TESTS = Path(__file__).parents[1]
 ONE = {
     **dict.fromkeys(
-        ("calls", "state due", "state restart"),
+        ("calls", "state due", "state restart", "state pause", "state resume"),
         "integration/test_stuck_commands.py::test_a_mistake_or_a_missing_right_gives_one_line",
     ),
     **dict.fromkeys(

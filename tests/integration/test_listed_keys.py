@@ -51,8 +51,9 @@ def commands_that_take(name):
 
 def test_the_tests_below_have_each_command_that_takes_a_key_or_a_run():
     of_secrets = {"keys use", "keys remove"}
+    of_states = {f"state {one}" for one in ("restart", "show", "delete", "pause", "resume")}
     taking = commands_that_take("KEY") | commands_that_take("--key")
-    assert taking - of_secrets == {"call", "calls", "lookup", "trace", "state restart", "state show", "state delete"}
+    assert taking - of_secrets == {"call", "calls", "lookup", "trace", *of_states}
     assert commands_that_take("RUN") == {f"workflows {one}" for one in ("show", "retry", "resolve", "cancel", "delete")}
 
 
@@ -80,6 +81,8 @@ def test_each_listed_key_is_that_key_for_each_command(address, command, monkeypa
         for line in lines:
             assert command("call", "counts", "count", "--key", line) == "2\n"
             assert json.loads(command("state", "show", "counts", line))["state"] == 2
+            for change in "pause", "resume":
+                assert json.loads(command("state", change, "counts", "notes", line, "--json"))["changed"] == 1
             assert line in command("state", "restart", "counts", line)
             assert json.loads(command("calls", "counts", line, "--json")) == []
             command("lookup", line, "--service", "counts")

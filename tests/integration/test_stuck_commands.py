@@ -74,7 +74,7 @@ async def test_hung_calls_are_listed_oldest_first_and_end_by_the_key_that_is_pri
             assert (one["key"], one["line"], first[4].startswith("hang (stuck_shop.py:")) == (ODD_LINE, first[4], True)
             assert await command("state", "restart", "inventory", ODD_LINE) == (0, f"restarted {ODD_LINE}\n", "")
             done = json.loads((await command("state", "restart", "inventory", plain, "--json"))[1])
-            assert done == {"key": plain, "revived": 0, "dropped": 0, "parked": 0}
+            assert done == {"key": plain, "revived": 0, "dropped": 0, "parked": 0, "stays_paused": False}
     assert await command("calls", "inventory", plain) == (0, f"no calls of key {plain} in inventory\n", "")
 
 
@@ -122,6 +122,8 @@ def test_parked_reminders_are_listed_dropped_and_run_by_the_identity_of_the_serv
         ("state restart inventory kk", "ops", 1, "kk of inventory was not restarted: the key has no state"),
         ("state restart inventory k --id 7", "ops", 2, "it belongs to --drop NAME"),
         ("state restart inventory k", "orders", 1, "refuses: orders may not call swimring/restart_key"),
+        ("state pause inventory mails k", "ops", 1, "inventory has no consumer of records 'mails'"),
+        ("state resume inventory mails k", "orders", 1, "refuses: orders may not call swimring/pause_queue"),
         ("state due invnetory", "ops", 2, "the cluster has: inventory"),
         ("state due", "orders", 1, "the list is incomplete. a, b: "),
         ("calls --tasks", "orders", 1, "no list from a, b: the access file shows it only to operators"),

@@ -93,6 +93,7 @@ class _Change:
         self._verb = "paused" if is_paused else "resumed"
         self._outcomes = Counter[builtin_api.PauseOutcome]()
         self._failed: dict[Key, str] = {}
+        self._refusal: PermissionError | None = None
 
     def run(self, keys: bytes | str, *, as_json: bool) -> int:
         async def change(mesh: Mesh) -> None:
@@ -112,7 +113,7 @@ class _Change:
 
     async def _change_one(self, mesh: Mesh, key: bytes) -> None:
         await self._change(mesh, key)
-        self._check_name()
+        self._check_going_on()
         if self._outcomes["no key"] or self._outcomes["no queue"]:
             lack = "has no state" if self._outcomes["no key"] else f"has no queue {self._name}"
             raise SwimringError(f"{_line(to_key(key))} of {self._service} {lack}")
@@ -124,19 +125,24 @@ class _Change:
             async with anyio.create_task_group() as tasks:
                 for key in batch:
                     tasks.start_soon(self._change, mesh, key_bytes(key))
-            self._check_name()
+            self._check_going_on()
             show_progress(f"{self._outcomes.total() + len(self._failed):,} keys")
         if not (self._outcomes["changed"] or self._outcomes["unchanged"] or self._failed):
             raise SwimringError(f"no key of {self._service} with the queue {self._name} begins with {prefix!r}")
 
-    def _check_name(self) -> None:
+    def _check_going_on(self) -> None:
+        """Raise what would be the end of each further key too."""
+        if self._refusal is not None:
+            raise self._refusal
         if self._outcomes["no consumer"] and not (self._outcomes["changed"] or self._outcomes["unchanged"]):
             raise SwimringError(f"{self._service} has no consumer of records {self._name!r}")
 
     async def _change(self, mesh: Mesh, key: bytes) -> None:
         try:
             outcome = await self._send(mesh, key)
-        except (SwimringError, PermissionError) as error:  # the second is a refusal by an access file
+        except PermissionError as refusal:  # by an access file
+            self._refusal = refusal
+        except SwimringError as error:
             self._failed[to_key(key)] = error.reason if isinstance(error, CallError) else str(error)
         else:
             self._outcomes[outcome] += 1

@@ -260,12 +260,12 @@ def test_parked_reminders_are_listed_and_run_only_if_asked_for(durable, seed):
         await shop.store(
             *({"name": "mail", "id": id_, "lost": lost, "is_parked": True} for id_, lost in counts.items())
         )
-        assert await shop.restart() == (0, 0, 3)
+        assert await shop.restart() == (0, 0, 3, False)
         await trio.sleep(15)
         listed = await shop.report("parked_reminders", ns="shop", key="k")
         assert ([(row["id"], row["next_in"]) for row in listed], shop.mailed) == ([(id_, None) for id_ in counts], [])
         assert await shop.report("parked_reminders", key="another") == []
-        assert await shop.restart(parked=True, drop=("mail", "harmful")) == (2, 1, 0)
+        assert await shop.restart(parked=True, drop=("mail", "harmful")) == (2, 1, 0, False)
         await trio.sleep(2)
         assert (shop.mailed, await shop.reminders()) == (["of 0.5", "given up"], ())
 

@@ -1,11 +1,16 @@
 """Counters, and runs that sleep, whose keys and ids a test lists."""
 
-from swimring import Request, Service
+from swimring import DueRecord, Request, Service
 from swimring.recipes import WorkflowRun, Workflows
 
 app, flows = Service("counts"), Workflows("flows")
-counts = app.own_keys(int, replicas=0)
+counts = app.own_keys(int, durable=True)
 services = [app, flows]
+
+
+@counts.records("notes", str).consume()
+async def read_note(request: Request, record: DueRecord[str]) -> None:
+    pass
 
 
 @app.on("count", once=True)

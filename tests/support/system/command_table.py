@@ -31,7 +31,7 @@ NEEDED = {
     "state find": ["hello"], "contract write": ["examples/hello.py:app"], "contract check": ["examples/hello.py:app"],
     "state copy": ["old.sqlite", "new.sqlite"], "state restart": ["hello", "k"],
     "config set": ["log-level", "debug"], "config unset": ["log-level"], "state check": ["examples/hello.py:app"],
-    "certificate": ["orders"],
+    "certificate": ["orders"], "state pause": ["hello", "mails", "k"], "state resume": ["hello", "mails", "k"],
     "workflows list": ["orders"], "workflows show": ["orders", "o1"], "workflows retry": ["orders", "o1"],
     "workflows resolve": ["orders", "o1", "1", "--again"], "workflows cancel": ["orders", "o1"],
     "workflows delete": ["orders", "o1"],
