@@ -14,7 +14,7 @@ from swimring.ownership.leases.lease import Lease
 from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.leases.states import State
 from swimring.service import OwnedKeys, Records
-from swimring.state import KEEP, Reminders, StoredReminder
+from swimring.state import KEEP, Reminders, Span, StoredReminder, place_of
 from swimring.state.consumers import DONE, KEPT, PAUSES, Progress, progress_of, retried, with_window
 
 from .pauses import paused, resumed
@@ -95,6 +95,16 @@ def disarmed(lease: Lease, reminder: StoredReminder) -> StoredReminder:
     if not (progress.is_open and isinstance(key, Activation) and reminder.name in key.work(Armed).names):
         return reminder
     return replace(reminder.release(), began=None, data=Progress(*progress[:3]).to_data())
+
+
+async def has_record(lease: Lease, name: str, number: int) -> bool:
+    """Return whether the key of an operator's ``lease`` has that record. A range of waiting ids may have gaps."""
+    records = lease.records
+    if records is None:
+        return False
+    place = place_of(name, number)
+    found, _ = await records.read(name, Span(first=place, end=place + b"\0", limit=1), lambda: records.visible)
+    return bool(found)
 
 
 def drop_record(lease: Lease, reminder: StoredReminder, number: int) -> StoredReminder:

@@ -251,8 +251,8 @@ async def test_a_drop_leaves_a_consumer_paused_and_a_retry_does_not(cluster):
     (port,) = await start_ports(cluster, 1, mail.app)
     await port.node.call(pause, "ada")
     await port.node.call(mail.write, "ada", [1, 2, 3])
-    for record in 1, 2:
-        assert (await restart(port, retry=("letters", record))).dropped == 1
+    for record, dropped in (1, 1), (2, 1), (2, 0):
+        assert (await restart(port, retry=("letters", record))).dropped == dropped
         await trio.sleep(2)
     assert mail.sent == []
     await restart(port, retry=("letters", None))
