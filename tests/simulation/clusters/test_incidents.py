@@ -8,6 +8,7 @@ import re
 import shutil
 import tempfile
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -430,6 +431,30 @@ async def restore_under_a_node(prometheus, tasks):
     execute("REPLACE INTO swimring_states SELECT * FROM backup")
     await carts.call(node, "fill", size=3)
     await trio.sleep(3 * MINUTE)
+
+
+@dataclass
+class Basket:
+    items: int = 0
+
+    @property
+    def share(self) -> float:
+        return 1 / self.items
+
+
+@situation("an indexed property raises", "StatesUnindexed")
+async def failing_property(prometheus, tasks):
+    app = Service("baskets")
+    baskets = app.own_keys(Basket, durable=True, find_by=["share"])
+
+    @app.on("put", once=True)
+    async def put(request: Request, items: int) -> None:
+        baskets.of(request).state = Basket(items)
+
+    [node] = await prometheus.start(1, app)
+    for items in 1, 0:
+        await node.node.call(put, "ada", items)
+        await trio.sleep(2 * MINUTE)
 
 
 @situation("both sides of a short partition write a key in memory", "StatesOverwritten")

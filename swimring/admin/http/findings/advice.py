@@ -11,6 +11,7 @@ TITLES: Final = {
     "files": "Nodes have run out of file descriptors",
     "storage": "The database needs attention",
     "losses": "Writes were lost",
+    "unindexed": "Searches miss states",
     "schema": "The database has two sets of tables",
     "dead": "Members are dead",
     "members": "Members are missing",
