@@ -123,3 +123,26 @@ async def test_an_overflow_arrives_whole_after_a_roll_and_a_rollback(previous, t
         (tmp_path / "gate").touch()
         async with connect(await old.wait_address(), cluster="wallets") as mesh:
             assert await senders.wait_received(mesh, "ada", 24) == [*range(24)]
+
+
+async def test_sent_calls_count_once_in_a_mixed_cluster_and_after_a_crash_that_rolls_it_back(previous, tmp_path):
+    (tmp_path / "gate").touch()
+    async with open_bank(tmp_path) as bank:
+        old = await bank.start(previous, program=senders)
+        new = await bank.start(ROOT, program=senders)
+        async with connect(await old.wait_address(), cluster="wallets") as mesh:
+            await mesh.wait_ring("wallets", nodes=2)
+            pairs = {
+                tuple(mesh.lookup(key, service="wallets").name for key in (sender, f"wall of {sender}")): sender
+                for sender in map(str, range(100))
+            }
+            for sender in pairs["n0", "n1"], pairs["n1", "n0"]:
+                await mesh.call(senders.send, sender, 0, 40, 1)
+                assert await senders.wait_received(mesh, sender, 40) == [*range(40)]
+            # The crash cuts a batch off whose answers are only in receipts. The previous release has to find them.
+            await mesh.call(senders.send, sender := pairs["n1", "n1"], 0, 400, 1)
+            await senders.wait_received(mesh, sender, 60)
+            await kill(new)
+            await senders.wait_received(mesh, sender, 400)
+            await mesh.call(senders.send, sender, 400, 1, 1)
+            assert await senders.wait_received(mesh, sender, 401) == [*range(401)]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-from swimring.identity import AttemptCallId, CallId, RenamedCallId, TwofoldCallId
+from swimring.identity import AttemptCallId, CallId, FirstAttemptId, RenamedCallId, SentCallId, TwofoldCallId
 from swimring.mux import CallHeader, header_allowance
 from swimring.mux.call_header import encode_offer, split_request
 
@@ -154,7 +154,8 @@ LATER = st.lists(
 @pytest.mark.slow
 def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
     def message(parent, age):
-        call_id = [b"c" * 8, 2, 1, age, False, b"m" * 8, b"p" * 8, False, True, b"s" * 8, *of_id]
+        call_id = [b"c" * 8, 2, 1, age, False, b"m" * 8, b"p" * 8, False, True, b"s" * 8]
+        call_id += [False, *of_id] if of_id else []
         return with_extension([[], parent, 0, None, [], call_id, *items], flags=flags << 5)
 
     header, _ = split_request(message(None, 1000))
@@ -174,7 +175,7 @@ def test_the_input_note_is_the_seventh_item():
     assert split_request(header.to_bytes())[0] == header
 
 
-@pytest.mark.parametrize("kind", [CallId, TwofoldCallId, AttemptCallId, RenamedCallId])
+@pytest.mark.parametrize("kind", [CallId, TwofoldCallId, AttemptCallId, SentCallId, FirstAttemptId, RenamedCallId])
 @pytest.mark.parametrize("age", [None, 1.5])
 @pytest.mark.parametrize("traceparent", [None, TRACED, f"{TRACED} a=b"])
 def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):
@@ -185,7 +186,7 @@ def test_each_kind_of_id_arrives_with_its_trace(kind, age, traceparent):
     assert (arrived, repr(arrived.once)) == (header, repr(once))
 
 
-@pytest.mark.parametrize("later", [[], ["of a later version"]])
+@pytest.mark.parametrize("later", [[], [False, "of a later version"]])
 def test_an_id_that_travels_alone_has_the_bytes_of_any_extension_and_keeps_later_items(later):
     call_id = [b"c" * 8, 2**62, 0, None, False, b"", b"p" * 8, False, False, b"s" * 8, *later]
     message = with_extension([[], None, 0, None, [], call_id])

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from swimring._internal.call_id import SentCallId
+from swimring._internal.call_id import FirstAttemptId, SentCallId
 from swimring.identity import FIRST_NAMED, CallId
 from swimring.state import KEPT_FOR, MAX_ANSWERS_BYTES, AnswerForgotten, CallAnswers
 
@@ -151,6 +151,27 @@ def test_receipts_are_read_only_for_a_named_call_or_a_derived_repetition_that_th
     assert answers.may_have_receipt(replace(unknown, number=FIRST_NAMED, age=None)) == exist
     assert answers.may_have_receipt(unknown) == exist
     assert not any(map(answers.may_have_receipt, others))
+
+
+@pytest.mark.parametrize("meaning", [b"", b"meaning!"])
+@pytest.mark.parametrize("then", ["durable", "without its receipts", "in memory"])
+def test_an_answer_that_went_straight_to_its_receipt_is_never_taken_for_a_new_call(meaning: bytes, then: str) -> None:
+    answers, receipts = CallAnswers(), {}
+    answers.use_receipts(receipts.__setitem__, exist=False, idle=0)
+    answers.add(call(1), bytes(2_000), now=0)
+    answers.add(first := FirstAttemptId(caller=b"any hash", number=1, meaning=meaning), b"\xf6", now=30)
+    answers.move_to_receipts(first, now=30)
+    assert (answers.peek(first), len(receipts)) == (None, 1 + bool(meaning))
+    moved = CallAnswers.read(answers.to_bytes(now=30), now=30)
+    moved.use_receipts(None if then == "in memory" else receipts.__setitem__, exist=then == "durable", idle=0)
+    again = SentCallId(caller=first.caller, number=1, meaning=meaning, age=1)
+    if then == "durable":
+        assert moved.may_have_receipt(again)
+        assert moved.find(repeated(2), now=31) is None, "another call that has not arrived may still run"
+        return
+    moved.add(CallId(caller=b"an other", number=1), b"", now=60)  # it forgets an answer from before the sent call
+    with pytest.raises(AnswerForgotten):
+        moved.find(replace(again, age=31), now=61)
 
 
 @pytest.mark.parametrize("has_meaning", [False, True])

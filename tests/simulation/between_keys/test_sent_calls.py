@@ -14,6 +14,7 @@ from swimring.mux import Limits
 from swimring.ownership.sent_calls.outbox import Outbox
 from swimring.recipes import KeyValue
 from swimring.service import builtin_api
+from tests.support.claims.oracle import context_of
 from tests.support.state.between_keys import logged, start
 from tests.support.state.sent_transfers import check_law
 from tests.support.suite.tiers import all_but_first
@@ -277,6 +278,59 @@ async def test_a_backlog_shares_its_commits_and_keeps_its_order_through_a_crash(
     cluster.owner_of("ada", service=post.app).crash()
     assert await post.wall("bob", after=60) == list(range(300))
     assert len(rounds) < 100
+
+
+def open_key(cluster, service, key):
+    return context_of(cluster.owner_of(key, service=service)).leases[service.name, key.encode()].holder
+
+
+@PLACES
+async def test_only_a_durable_sender_spares_a_busy_receiver_its_table_of_answers(cluster, place):
+    post = await Post(**place).begin(cluster)
+    await post.send(("eve", 0), *[("bob", value) for value in range(60)])
+    await cluster.settled(sent_calls=True)
+    assert (len(open_key(cluster, post.walls, "bob").log.copy.answers) < 1_200) == ("durable" in place)
+    assert open_key(cluster, post.walls, "eve").lease.records is None, "a rare call needs no receipt"
+
+
+@pytest.mark.parametrize(
+    ("receiver", "commits"), [({"once": True}, range(20, 26)), ({"idempotent": True}, [40]), ("in memory", [40])]
+)
+async def test_the_next_commit_removes_a_call_that_its_receiver_would_recognise(cluster, receiver, commits):
+    post = Post()
+    if receiver == "in memory":
+        post.walls, receiver = Service("walls"), {"once": True}
+        post.walls.own_keys(int, replicas=0)
+
+    @post.walls.on("take", **receiver)
+    async def take(request: Request) -> None: ...
+
+    async def send(own):
+        await own.send(take, "bob")
+
+    await post.begin(cluster)
+    await post.run(send)
+    await trio.sleep(1)
+    log = open_key(cluster, post.app, "ada").log
+    before = log.begun
+    for _ in range(20):
+        await post.run(send)
+        await trio.sleep(0.05)
+    await trio.sleep(0.5)
+    assert log.begun - before in commits
+    assert not log.copy.reminders
+
+
+async def test_an_orderly_move_stores_that_a_call_has_arrived(cluster, monkeypatch):
+    attempts, send = [], Outbox._send
+    monkeypatch.setattr(Outbox, "_send", lambda self, call: attempts.append(call) or send(self, call))
+    monkeypatch.setattr("swimring.ownership.sent_calls.outbox._CLEAN_UP_EVERY", 1e9)
+    post = await Post().begin(cluster, 2)
+    await post.send(("bob", 1))
+    await trio.sleep(1)
+    await cluster.owner_of("ada", service=post.app).drain()
+    await cluster.settled(sent_calls=True)
+    assert (await post.wall("bob", after=60), len(attempts)) == ([1], 1)
 
 
 async def test_a_call_that_changed_nothing_does_not_run_again_behind_a_later_one(cluster):
