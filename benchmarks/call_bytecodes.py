@@ -3,7 +3,7 @@
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. The counts for 3 and 30 nodes come from a simulation, and leave out the simulation's own code.
 
-``--keys`` counts only the calls to a free open key, in memory and durable, beside release 0.12.
+``--keys`` counts only the calls to a free open key, in memory and durable, beside release 0.18.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -23,7 +23,7 @@ import trio
 from swimring import Channel, Request, Service, open_node
 from swimring.testing import open_sim_cluster, run_simulation
 
-RELEASES = {"0.9": "0297ecff", "0.12": "b1597b4a"}
+RELEASES = {"0.9": "0297ecff", "0.18": "988f89d5c"}
 CALLS = 30
 
 app = Service("echo")
@@ -190,7 +190,7 @@ def counts_of(source: Path) -> dict[str, int]:
 def main() -> None:
     from benchmarks.rpc.installation import ROOT, extract_release
 
-    version = "0.12" if "--keys" in sys.argv else "0.9"
+    version = "0.18" if "--keys" in sys.argv else "0.9"
     with tempfile.TemporaryDirectory() as folder:
         if problem := extract_release(release := Path(folder, "release"), RELEASES[version]):
             sys.exit(problem)
