@@ -31,6 +31,10 @@ def simulate() -> Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None
 @pytest.fixture
 def short_recovery(monkeypatch, in_a_sweep):
     """Idle seconds are most of the cost of a failed trial. Only the release check waits the full time after a fault."""
+
+    def shortened(make):
+        return lambda *given: replace(make(*given), recovers_within=runs.USUALLY_RECOVERS_WITHIN)
+
     if not in_a_sweep:
-        trial_of = runs.Trial.of
-        monkeypatch.setattr(runs.Trial, "of", lambda *given: replace(trial_of(*given), recovers_within=5))
+        for name in "of", "without_deadline":
+            monkeypatch.setattr(runs.Trial, name, shortened(getattr(runs.Trial, name)))

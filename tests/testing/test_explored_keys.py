@@ -7,10 +7,10 @@ import trio
 
 from swimring import CallError, Reminder, Request, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
-from swimring.testing.exploration.search import judge
+from swimring.testing.exploration.search import judge, runs
 from tests.support.suite.explorations import explore, start, summary_of, verdict_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_recovery")]
 further = pytest.mark.release
 
 HALF_DONE = "one of two overlapping calls is refused, or sees the other half done"
@@ -280,9 +280,9 @@ def test_a_wrong_result_after_the_retry_of_a_step_fails():
     assert outcome(test, "refuse at the call of archive file")[0] == "fails"
 
 
-def test_an_error_that_the_program_catches_only_warns_with_its_line():
+def test_an_error_that_a_reminder_swallows_fails_with_its_line():
     verdict, summary = outcome(billing(once=True, catches=True), "refuse")
-    assert (verdict, "the program catches Unreachable at test_explored_keys.py:" in summary) == ("warns", True)
+    assert (verdict, "the program catches Unreachable at test_explored_keys.py:" in summary) == ("fails", True)
 
 
 @pytest.mark.parametrize("in_task", [False, True], ids=["call_many", "a task"])
@@ -345,8 +345,16 @@ def printing(*, lease):
     return test
 
 
+@pytest.fixture
+def short_hangs(monkeypatch, in_a_sweep):
+    if not in_a_sweep:
+        monkeypatch.setattr(runs, "HANGS_AFTER", 30)
+        monkeypatch.setattr(judge, "LEASES_END_WITHIN", 1)
+
+
 @pytest.mark.parametrize(("lease", "verdict"), [(1e9, "fails"), pytest.param(200, "passes", marks=further)])
 def test_a_step_that_raises_for_ever_fails_with_its_line_but_a_lease_may_end(lease, verdict, monkeypatch):
+    monkeypatch.setattr(runs, "HANGS_AFTER", 180 if verdict == "passes" else 30)
     monkeypatch.setattr(judge, "LEASES_END_WITHIN", 200 if verdict == "passes" else 1)
     found, summary = outcome(printing(lease=lease), "crash at print_page+4")
     assert found == verdict, summary
@@ -354,6 +362,7 @@ def test_a_step_that_raises_for_ever_fails_with_its_line_but_a_lease_may_end(lea
     assert "swimring_accept" not in summary
 
 
+@pytest.mark.usefixtures("short_hangs")
 def test_a_run_that_a_crash_makes_stuck_fails():
     async def test(cluster):
         flows, app = Workflows("draws"), Service("tickets")

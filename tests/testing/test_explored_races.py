@@ -14,7 +14,7 @@ from swimring import Request, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
 from tests.support.suite.explorations import explore, start, summary_of, verdict_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_recovery")]
 further = pytest.mark.release
 
 HALF_DONE = "one of two overlapping calls is refused, or sees the other half done"

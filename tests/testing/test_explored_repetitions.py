@@ -9,7 +9,7 @@ from swimring import DueRecord, Reminder, Request, Service, open_node
 from swimring.testing.exploration.search.faults import PointFault
 from tests.support.suite.explorations import is_quiet, script_of, start, summary_of, verdict_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_recovery")]
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from swimring import Caller, Channel, ConnectionLost, Request, Service, asgi
 from tests.support.suite.explorations import explore, start, summary_of, verdict_of
 from tests.support.suite.tiers import all_but_first, marked
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_recovery")]
 
 LOST_GUEST = "the test fails, but it does so from the end of its own stream alone"
 
@@ -166,7 +166,6 @@ def test_a_change_that_is_confirmed_before_its_save_fails_although_its_stream_is
     assert "fails with a crash" in summary_of(test, 20, only="crash")
 
 
-@pytest.mark.usefixtures("short_recovery")
 def test_a_report_shows_the_requests_with_the_detail_of_their_problems():
     app = Service("tabs")
     tabs = app.own_keys(int, durable=True)

@@ -12,13 +12,14 @@ from tests.support.suite.explorations import is_quiet, start, summary_of, verdic
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_recovery")]
 
 
-def album(store, *, is_reminder=False, photos=1, marks=False):
+def album(store, *, is_reminder=False, photos=1, marks=False, is_timed=False):
     """The work reads the tags, waits, and lets ``store(tags, known)`` add its own."""
 
     async def test(cluster):
         app = Service("albums")
         albums = app.own_keys(list[str], durable=True)
         queue = albums.records("photos", int)
+        durations = []
 
         @app.on("add", once=True)
         async def add(request: Request) -> None:
@@ -34,8 +35,8 @@ def album(store, *, is_reminder=False, photos=1, marks=False):
             return len(own.state)
 
         @app.on("tags", idempotent=True)
-        async def tags(request: Request) -> tuple[list[str], str]:
-            return sorted(albums.of(request).state), str(uuid4())
+        async def tags(request: Request) -> tuple[list[str], str, list[float]]:
+            return sorted(albums.of(request).state), str(uuid4()), durations * is_timed
 
         @queue.consume(once=False)
         async def classify(request: Request, record: DueRecord[int]) -> None:
@@ -44,7 +45,9 @@ def album(store, *, is_reminder=False, photos=1, marks=False):
                 async with own.turn():
                     own.state.append("busy")
             known = list(own.view)
+            began = trio.current_time()
             await trio.sleep(0.1)
+            durations.append(round(trio.current_time() - began, 1))
             async with record.finish():
                 own.state = [word for word in store(own.state, known) if word != "busy"]
 
@@ -90,15 +93,20 @@ def test_work_that_stores_what_it_has_read_without_the_turn_fails(is_reminder):
 
 def test_a_write_may_come_between_two_records():
     test = album(append, photos=3)
-    assert verdict_of(test, "race at classify+7 #2 with call 3") == "survived"
+    assert verdict_of(test, "race at classify+8 #2 with call 3") == "survived"
 
 
 def test_work_that_notices_the_write_may_end_otherwise_than_in_either_order():
-    assert verdict_of(album(compare), "race at classify+7 #1 with call 3").startswith("the program notices")
+    assert verdict_of(album(compare), "race at classify+8 #1 with call 3").startswith("the program notices")
+
+
+def test_an_answer_may_say_how_long_the_work_took():
+    verdict = verdict_of(album(append, is_timed=True), "race at classify+8 #1 with call 3")
+    assert verdict.endswith("from the delay alone")
 
 
 def test_work_that_has_stored_a_part_of_itself_only_warns():
-    summary = summary_of(album(append, marks=True), only="race at classify+7", is_strict=True)
+    summary = summary_of(album(append, marks=True), only="race at classify+8", is_strict=True)
     assert "warns with a write amid stored work" in summary
     assert "fails with" not in summary
 

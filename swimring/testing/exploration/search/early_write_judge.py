@@ -8,6 +8,7 @@ has one, in which the write comes after the sent call.
 
     the answers of a control                                            sound
     the program takes a branch that it takes in no control              undecided: it has noticed the race
+    the hold changes an answer even without the early write             undecided
     the write is answered as if it came first, and has had no effect    a bug: a lost update
     other answers, after a block of the work that the write has seen    a warning: work is not isolated
     other answers                                                       a bug
@@ -71,6 +72,8 @@ class _Controls:
             return Evidence.UNLIKE_EITHER_ORDER
         if self._branches(self._prompted).difference(*(self._branches(self._control(order)) for order in orders)):
             return Evidence.NOTICED_RACE  # case: noticed race
+        if self._differences(Write.IN_PLACE, self._found(Write.IN_PLACE)):  # an answer may say how long the work took
+            return Evidence.WAITS_ALONE_FAIL
         is_only_of_fake = any(self._differences(order, later) == {FAILURE} for order in orders)
         if not is_lost and (is_only_of_fake or _follows_block(self._passage, self._script)):
             return Evidence.WORK_MAYBE_SEEN_HALF_DONE
@@ -92,9 +95,9 @@ class _Controls:
         has_wrong_order = self._failed.fails_by_order and not self._run_trial(in_order).errors
         return Evidence.RELIES_ON_ORDER if has_wrong_order else Evidence.SAME_AS_SERIAL
 
-    def _found(self) -> Outcome:
+    def _found(self, write: Write = Write.EARLY) -> Outcome:
         """Return the program's answers in the trial, without those that may show the work half done."""
-        prompted = self._run_trial(self._prompted)
+        prompted = self._run_trial(replace(self._prompted, write=write))
         ended = prompted.timeline.fault_ended
         early = {step.id for step in prompted.record.steps.values() if step.answered_at < ended} - {self._partner.id}
         return {step_id: answer for step_id, answer in outcome_of(prompted).items() if step_id not in early}
