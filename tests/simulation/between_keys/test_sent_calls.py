@@ -11,6 +11,7 @@ import trio
 from swimring import CallError, ConfigError, InvalidRequest, LocalProtocolError, Reminder, Request, Service
 from swimring.admin.inspection.documents import read_key_document
 from swimring.mux import Limits
+from swimring.ownership.sent_calls.batch import Batch
 from swimring.ownership.sent_calls.outbox import Outbox
 from swimring.recipes import KeyValue
 from swimring.service import builtin_api
@@ -322,9 +323,9 @@ async def test_the_next_commit_removes_a_call_that_its_receiver_would_recognise(
 
 
 async def test_an_orderly_move_stores_that_a_call_has_arrived(cluster, monkeypatch):
-    attempts, send = [], Outbox._send
-    monkeypatch.setattr(Outbox, "_send", lambda self, call: attempts.append(call) or send(self, call))
-    monkeypatch.setattr("swimring.ownership.sent_calls.outbox._CLEAN_UP_EVERY", 1e9)
+    attempts, send = [], Batch.send
+    monkeypatch.setattr(Batch, "send", lambda self, loaded: attempts.append(self) or send(self, loaded))
+    monkeypatch.setattr("swimring.ownership.sent_calls.clean_up._CLEAN_UP_EVERY", 1e9)
     post = await Post().begin(cluster, 2)
     await post.send(("bob", 1))
     await trio.sleep(1)
