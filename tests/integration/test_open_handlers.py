@@ -77,7 +77,7 @@ async def test_a_call_in_the_socket_of_a_process_that_stops_for_100_seconds_coun
         await node.at_once(len(wallets)).for_each(wallets, lambda wallet: node.call(put, wallet, ["coin"]))
         await trio.sleep_until(resumes_at)
         for wallet in wallets:  # with the write of another caller, the key forgets the first answer
-            await cluster.nodes[2].node.call(put, wallet, ["later"])
+            await node.repeated_as("another caller").call(put, wallet, ["later"])
         owner.resume()
         await cluster.settled()
         await trio.sleep(5)
