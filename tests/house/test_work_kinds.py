@@ -11,12 +11,14 @@ from swimring.state import work_kinds
 
 SOURCE = Path(swimring.__file__).parent
 MAY_TEST = ("ownership/reminders/", "ownership/queues/", "ownership/sent_calls/", "state/work_kinds.py")
+MAY_TEST += ("state/consumers.py",)  # the stored form of a queue, which decodes only entries with a lane
 ROWS = {name for name, value in vars(work_kinds).items() if isinstance(value, work_kinds.WorkKind)}
 STORED = {name: value for name, value in vars(work_kinds).items() if name.isupper() and isinstance(value, str)}
 SIGNS = {*STORED, "OF_OUTBOX", "_consumed"}
 """Code may build an entry from these, or list them. It may not compare with them."""
+PREDICATES = {"is_stub", "progress_of", "HandlerKind"}
 SPELLED = {value for value in STORED.values() if value.startswith("swimring.")}
-MAY_MATTER = re.compile("|".join([*SIGNS, *SPELLED, "work_kinds", "is_stub", "HandlerKind"]))
+MAY_MATTER = re.compile("|".join([*SIGNS, *SPELLED, *PREDICATES, "work_kinds"]))
 
 
 def is_sign(node):
@@ -27,8 +29,8 @@ def is_sign(node):
 def lines_that_test_a_kind(source):
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.ImportFrom(module=str(module)) if re.search(r"state$|work_kinds$|attempt$", module):
-                is_test = any(alias.name in {*ROWS, "is_stub", "HandlerKind"} for alias in node.names)
+            case ast.ImportFrom(module=str(module)) if re.search(r"state$|work_kinds$|consumers$|attempt$", module):
+                is_test = any(alias.name in ROWS | PREDICATES for alias in node.names)
             case ast.Compare() | ast.MatchValue() | ast.Call(func=ast.Attribute(attr="startswith")):
                 is_test = any(map(is_sign, ast.walk(node)))
             case ast.Constant(value=str(text)):

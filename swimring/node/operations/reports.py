@@ -26,9 +26,8 @@ from swimring._internal.commands import MOST_REPORTED, NAMESPACE
 from swimring._internal.key_lines import key_to_json, to_key
 from swimring.errors import StateUnavailable, SwimringError
 from swimring.identity import Key
-from swimring.ownership import HandOff, Ownership
+from swimring.ownership import HandOff, Ownership, WaitingLine
 from swimring.ownership.commands.failing_work import FailingReminder, Queue
-from swimring.ownership.sent_calls.waiting_lines import WaitingLine
 from swimring.placement import Tracking
 from swimring.rpc import Pool, RunningCall
 from swimring.service import SentCall, builtin_api

@@ -15,7 +15,7 @@ from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.leases.states import State
 from swimring.service import OwnedKeys, Records
 from swimring.state import KEEP, Reminders, Span, StoredReminder, place_of
-from swimring.state.consumers import DONE, KEPT, PAUSES, Progress, progress_of, retried, with_window
+from swimring.state.consumers import DONE, KEPT, PAUSES, Progress, progress_of, with_window
 
 from .pauses import paused, resumed
 from .retention import stays_for
@@ -105,20 +105,6 @@ async def has_record(lease: Lease, name: str, number: int) -> bool:
     place = place_of(name, number)
     found, _ = await records.read(name, Span(first=place, end=place + b"\0", limit=1), lambda: records.visible)
     return bool(found)
-
-
-def drop_record(lease: Lease, reminder: StoredReminder, number: int) -> StoredReminder:
-    """Delete a waiting record in the next commit of an operator's ``lease``; return its consumer's reminder for that.
-
-    The other records of a batch keep their failures. A wait that the program has chosen goes on.
-    """
-    records = lease.records
-    assert records is not None
-    records.log.edit(reminder.name, number, None)
-    records.log.write(deletes=False)
-    if (progress_of(reminder) or Progress()).is_deferred:
-        return reminder
-    return retried(reminder, now=records.context.boot_time())
 
 
 def _for_consumer(
