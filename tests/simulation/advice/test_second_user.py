@@ -75,7 +75,8 @@ def organisations(monkeypatch):
     async def prepare(node, post):
         await node.call(orgs.count, "acme/acme")
 
-    orgs = program_of("howto/control-web-access.md", "# orgs.py", "# at the end of orgs.py")
+    monkeypatch.setitem(sys.modules, "orgs", orgs := program_of("howto/control-web-access.md", "# orgs.py"))
+    program_of("howto/control-web-access.md", "# sites.py")
     orgs.ORGS_OF_SESSION["another"] = ["other"]
     users = cookies("session", "a token", "another")
     return Program(orgs.web, [orgs.app], users, ["acme", "other", "other/../acme"], prepare)
