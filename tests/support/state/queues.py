@@ -4,10 +4,10 @@ from swimring import Request, Service
 
 
 class Queue:
-    def __init__(self, work=None, *, kind=int, keep=None, name="jobs", **options):
+    def __init__(self, work=None, *, kind=int, keep=None, name="jobs", budget=None, **options):
         """``work`` takes this object, the request and the record or batch. Without it, there is no consumer."""
         app = self.app = Service("queue")
-        self.keys = app.own_keys(list[int], durable=True, sends=True)
+        self.keys = app.own_keys(list[int], durable=True, sends=True, budget=budget)
         self.jobs = self.keys.records(name, kind, keep=keep)
         self.seen = []
         """The id and the attempt of each record that the consumer has got."""
