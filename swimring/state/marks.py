@@ -14,7 +14,7 @@ from dataclasses import field
 from typing import Any
 
 from swimring._internal.value_class import value_class
-from swimring.codec import decode, encode
+from swimring.codec import decode, encode_unchecked
 from swimring.errors import RemoteProtocolError
 
 from .reminders import Reminders, StoredReminder
@@ -68,7 +68,7 @@ def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminde
     """Return the reminders to store."""
     if mark is None:
         return reminders
-    return *reminders, StoredReminder(name=MARK_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
+    return *reminders, StoredReminder(name=MARK_NAME, data=encode_unchecked(mark.to_wire()), due=now, is_parked=True)
 
 
 def split_mark(stored: Reminders) -> tuple[Reminders, Mark | None]:

@@ -18,9 +18,8 @@ from swimring.errors import LocalProtocolError
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.leases.open_records import OpenRecords
 from swimring.service.keys.links import Link, delete_links, read_link, span_of_links
-from swimring.state import Point, place_of, read_place, span_of
+from swimring.state import Point, Span, read_place, span_of
 from swimring.state.consumers import DONE, LINKS, PAUSES
-from swimring.state.records import combine
 from swimring.state.stamps import UNIQUE_SIZE, Stamp, split_stamp, with_stamp
 
 from .retention import note_passed
@@ -90,30 +89,39 @@ class Backlog:
     # ---------------------------------------------------------------------------------------------------------- reading
 
     async def read(self, window: int, *, most: int) -> list[Waiting]:
-        """Return the next records up to the id ``window``. They do not depend on how much one statement returns."""
+        """Return the next records up to the id ``window``; of those that only the storage has, ``most``.
+
+        They do not depend on how much one statement returns, so a repeated batch is the same.
+        """
         records, name, done = self.records, self.name, self.done
         self._read, self._followed_to = {}, None
         window = min(window, done + self.consumer.window)  # a deploy may have lowered ``batch=``
         records.log.keep_recent()
         if LINKS + name in records.log.committed.last_ids:
             await self._read_links(window)
-        span = span_of(name, after=done, before=window + 1, limit=most)
-        start, size = records.acknowledged, 0
-        while done < window and size < BATCH_BYTES and len(self._read) < most:
-            recent = records.log.start_for(name, span)
-            if recent.life == start.life and recent.lacks(name, span):  # as `read`, without a pass of the event loop
-                items, edge = combine(name, span, (), None, recent, records.acknowledged)
-            else:
-                items, edge = await records.read(name, span, lambda: records.acknowledged)
-            for place, stored in items:
-                if size < BATCH_BYTES:
-                    self._read[place] = self._waiting(place, stored)
-                    size += len(stored)
-            if edge is None or edge >= place_of(name, window):
+        start = records.acknowledged
+        found = records.log.find_appended(name, after=done, up_to=window)
+        if found is None:
+            found = await self._fetch(span_of(name, after=done, before=window + 1, limit=most))
+        size = 0
+        for number, place, stored in found:
+            self._read[place] = self._waiting(number, place, stored)
+            size += len(stored)
+            if size >= BATCH_BYTES:
                 break
-            span = span.behind(edge, limit=most - len(self._read))
         self._followed_to = start if self._read else None
         return [*self._read.values()]
+
+    async def _fetch(self, span: Span) -> list[tuple[int, bytes, bytes]]:
+        """Read from the storage until ``span`` is full, or the records have `BATCH_BYTES`."""
+        records, found, size = self.records, list[tuple[int, bytes, bytes]](), 0
+        while True:
+            items, edge = await records.read(self.name, span, lambda: records.acknowledged)
+            found += [(int(read_place(place)[1]), place, stored) for place, stored in items]
+            size += sum([len(stored) for _, stored in items])
+            if edge is None or len(items) == span.limit or size >= BATCH_BYTES:
+                return found
+            span = span.behind(edge, limit=span.limit - len(items))
 
     async def _read_links(self, window: int) -> None:
         records, links = self.records, list[Link]()
@@ -132,12 +140,12 @@ class Backlog:
             self._linked = origins
             notify_from_handler(RECORDS_TAKEN, origins)
 
-    def _waiting(self, place: bytes, stored: bytes) -> Waiting:
+    def _waiting(self, number: int, place: bytes, stored: bytes) -> Waiting:
         stamp, value = split_stamp(stored)
         if stamp is None:  # it is from before the consumer
             unique = hashlib.blake2b(self.records.acknowledged.life + stored, digest_size=UNIQUE_SIZE).digest()
             stamp = Stamp(unique, written=0)
-        return Waiting(int(read_place(place)[1]), stamp, value, place)
+        return Waiting(number, stamp, value, place)
 
     @property
     def has_read(self) -> bool:

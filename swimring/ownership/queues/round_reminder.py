@@ -23,7 +23,7 @@ from swimring._internal.value_class import replace
 from swimring.errors import OwnershipLost
 from swimring.ownership.group_commit.open_state import OpenState
 from swimring.ownership.reminders.open_key import NextReminders, draw_chance
-from swimring.state import StoredReminder
+from swimring.state import Reminders, StoredReminder
 from swimring.state.consumers import Progress, progress_of, with_window, without_attempts
 
 from .backlog import Backlog, Waiting
@@ -69,6 +69,9 @@ class RoundReminder:
         self._begun = begun
         self._working = working
         self._reminders = NextReminders(working)
+        self._found: StoredReminder | None = None
+        self._found_in: Reminders = ()
+        """The last result of `find`, which each record needs several times, and the reminders of that search."""
         self._backlog = backlog
         self._clock = clock
         self.in_hand: list[Waiting] = []
@@ -81,8 +84,10 @@ class RoundReminder:
 
     def find(self) -> StoredReminder | None:
         """Return the reminder for the next commit; None if the key was deleted. A deferral changes only its time."""
-        found = self._reminders.find(self._begun)
-        return found if found is not None and found.token == self._begun.token else None
+        if self._found_in is not self._working.log.reminders:
+            found, self._found_in = self._reminders.find(self._begun), self._working.log.reminders
+            self._found = found if found is not None and found.token == self._begun.token else None
+        return self._found
 
     def current(self) -> StoredReminder:
         """Return as `find`, but raise `OwnershipLost` if the key was deleted."""
@@ -107,6 +112,12 @@ class RoundReminder:
     def last_in_hand(self) -> int:
         """The id of the last record that the handler has; 0 without one."""
         return self.in_hand[-1].id if self.in_hand else 0
+
+    def describe_in_hand(self) -> str:
+        """Name the records that the handler has, for the log."""
+        first, last = self.in_hand[0].id, self.last_in_hand
+        records = f"record {first}" if first == last else f"records {first} to {last}"
+        return f"{records} of {self._backlog.name} in key {self._working.key!r} of {self._working.owned.service}"
 
     # ---------------------------------------------------------------------------------------------- one record or batch
 
