@@ -21,7 +21,7 @@ from swimring.security import key_id
 from tests.access import test_identities
 from tests.cli.data import test_state_check
 from tests.cli.project import test_contract
-from tests.simulation.between_keys import test_law_of_pauses
+from tests.simulation.between_keys import test_law_of_paused_queues
 from tests.support.system.command_table import COMMANDS
 from tests.support.system.processes import HELLO, Serving, environment, nodes_of
 
@@ -63,7 +63,7 @@ ELSEWHERE = {
     "state due": test_due_work.test_copies_of_an_exported_key_wait_while_paused_and_then_all_count,
     **dict.fromkeys(
         ["state pause", "state resume"],
-        test_law_of_pauses.test_the_commands_take_each_existing_key_of_a_prefix_and_create_none,
+        test_law_of_paused_queues.test_the_commands_take_each_existing_key_of_a_prefix_and_create_none,
     ),
     "state find": test_records_commands.test_find_prints_the_keys_with_their_states,
     "state check": test_state_check.test_the_output_is_bounded_and_a_prefix_selects_keys,
