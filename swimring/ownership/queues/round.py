@@ -1,14 +1,6 @@
-"""A *consumer*: a durable queue of one key, made of its records and one reminder.
+"""A *round*: one attempt of a queue's reminder, which runs the handler for some records.
 
-The records are what a message broker calls its log, and the *cursor* is the committed offset.
-
-    @letters.consume()
-    async def deliver(request: Request, record: DueRecord[Letter]) -> None:
-        await provider.send(record.value, idempotency_key=record.call_id)
-
-A commit with records behind the cursor has the reminder: see `wake_ups.py`. So a consumer is found,
-moved, reserved and parked as any reminder is. One attempt of it is a `Round`, which runs the handler for some records
-without the key's turn. Each finished record is written at once, and all of them share one commit:
+Each finished record is written at once, and all of them share one commit:
 
     commit 1    window = 4, is_open     the append's own commit, if that has *armed* the reminder
     write       cursor = 1              the handler has returned
@@ -26,13 +18,22 @@ cursor. So whatever a crash leaves, the next round knows three things:
   of them can have made a call with ``once=True`` (see `Round._before_effect`), and sends its calls as repetitions;
 - which batch to make: a window in doubt stays as it is until the cursor has reached its end;
 - to which record the failures and the notes of the reminder belong.
+
+`Attempt.run` counts the round and reserves the row. From there on, the methods call each other in this order:
+
+    _handle              window after window, with `_wait_next_window` between them; then `_end`
+      _run_or_fail       turns an error into the end of the round
+        _run_window      reads, and takes record after record
+          _run_handler_for
+
+Other tasks call `on_tick`, `release_for_move` and `fail_for_restart`, and each commit of the key `_before_storing`.
 """
 
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Final, Protocol, override
+from typing import Final, override
 
 import trio
 
@@ -41,7 +42,7 @@ from swimring._internal.error_codes import ErrorCode, with_code
 from swimring._internal.log_throttle import LogThrottle
 from swimring.codec import encode, noting_drawn
 from swimring.containment import failure_in_task
-from swimring.errors import CallError, LocalProtocolError, Overloaded, OwnershipLost, SwimringError
+from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost, SwimringError
 from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.admission import may_still_begin
@@ -59,6 +60,7 @@ from .reports import log_deletion, log_if_cut_by_move, log_undecidable, report_o
 from .round_reminder import RoundReminder, begin_round, progress_in
 from .time_share import TimeShare
 from .wake_ups import Armed
+from .window_calls import WindowCalls
 from .writes import RoundWrites
 
 ROUND_FOR: Final = 0.5
@@ -71,24 +73,6 @@ _ARMED_FOR: Final = 1.0
 type _Handle = Callable[..., Awaitable[object]]
 
 
-class LaneOfRound(Protocol):
-    """The task in which a round runs: see `lanes.py`."""
-
-    @property
-    def slot(self) -> LaneSlot:
-        """Its place in the bulkhead."""
-
-    @property
-    def time_share(self) -> TimeShare:
-        """That of all lanes of the node."""
-
-    async def as_call[T](self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run a window so that observers see a call."""
-
-    def cancel(self, error: CallError) -> None:
-        """Cancel the round. Observers get ``error``."""
-
-
 class Round(Attempt):
     """One attempt of a consumer's reminder."""
 
@@ -96,17 +80,23 @@ class Round(Attempt):
         self,
         host: Activation,
         due: StoredReminder,
-        lane: LaneOfRound,
         *,
-        clock: Callable[[], float],
+        slot: LaneSlot,
+        calls: WindowCalls,
+        share: TimeShare,
         warnings: LogThrottle,
     ) -> None:
-        """As `Attempt`, in the task of ``lane``."""
-        self._lane: Final = lane
+        """As `Attempt`, in the lane that has ``slot``."""
+        clock = host.table.context.boot_time
+        self._slot: Final = slot
+        self._window_calls: Final = calls
+        self._share: Final = share
         self._backlog: Final = Backlog(host, due.name)
         self._may_stand = False
         """Whether its window may move on. That of an earlier attempt does not, and no window of a slow round does."""
         self._is_standing = self._has_ended = False
+        self._follows_crash = False
+        """Whether the last round has ended with its node. Each record then gets a commit."""
         self._taken = 0
         """How many single records its handler has got."""
         self._has_called_once = False
@@ -156,7 +146,7 @@ class Round(Attempt):
     async def _handle(self, handle: _Handle) -> bool:
         window: int | None = progress_in(self.reminder, self._backlog).window
         try:
-            while window is not None and await self._lane.as_call(partial(self._run_or_fail, handle, window)):
+            while window is not None and await self._window_calls.run(partial(self._run_or_fail, handle, window)):
                 window = await self._wait_next_window()
             if not self._has_ended and self._still_set() is not None:
                 await self._writes.between_turns(lambda: self._end(None))
@@ -171,6 +161,7 @@ class Round(Attempt):
 
     async def _run_or_fail(self, handle: _Handle, window: int) -> bool:
         """Run a window, and return whether the round goes on. A failure is committed before observers get it."""
+        self._slot.note_attempt()
         try:
             return await self._run_window(handle, window)
         except Exception as raised:  # noqa: BLE001 - it is raised below
@@ -227,8 +218,8 @@ class Round(Attempt):
 
     async def _may_take(self, number: int) -> bool:
         """Return whether the handler may get a further record of the window that runs."""
-        if self._lane.time_share.is_step_over:
-            await self._lane.time_share.wait()
+        if self._share.is_step_over:
+            await self._share.wait()
         current = self._goes_on_with()
         if current is None or self._clock() >= self.changed_at + ROUND_FOR:
             return False
@@ -245,14 +236,14 @@ class Round(Attempt):
 
     async def _wait_next_window(self) -> int | None:
         """Return the end of a committed window with further records; None to end the round."""
-        backlog, done, slot = self._backlog, self._backlog.done, self._lane.slot
+        backlog, done, slot = self._backlog, self._backlog.done, self._slot
         self.changed_at = self._clock()
         has_waited = has_slice = False
         self._may_stand &= self.changed_at < self._began_at + _STANDS_FOR
         while self._may_stand and self._goes_on_with() is not None:
             window = self._stored.committed_window()
-            if window > done and not has_slice and self._lane.time_share.is_spent:
-                await self._lane.time_share.wait()
+            if window > done and not has_slice and self._share.is_spent:
+                await self._share.wait()
                 has_slice = True
             elif window > done and has_waited:
                 # The commit shows that this node has the row, unless the process has paused since.
@@ -279,7 +270,7 @@ class Round(Attempt):
             return True
         self._may_stand = False
         if self._is_standing:
-            self._backlog.records.standing.unpark_all()
+            self.end_standing()
         elif (current := self._still_set()) is not None:
             # Commit the finished records, and that no record behind the one in hand has begun.
             self._stored.narrow(current)
@@ -310,7 +301,9 @@ class Round(Attempt):
         if accessor.has_deleted or self._own_calls.waits_for_own_key:
             return
         log_deletion(self._stored.describe_in_hand())
-        self._lane.cancel(with_code(ErrorCode.PLANNED_END, OwnershipLost("the key was deleted while its consumer ran")))
+        self._window_calls.cancel(
+            with_code(ErrorCode.PLANNED_END, OwnershipLost("the key was deleted while its consumer ran"))
+        )
 
     @override
     def release_for_move(self) -> None:
@@ -318,7 +311,7 @@ class Round(Attempt):
         self._own_calls.begin_move()
 
     def _cancel_for_move(self) -> None:
-        self._lane.cancel(self._host.lost())
+        self._window_calls.cancel(self._host.lost())
 
     # ---------------------------------------------------------------------------------------------- one record or batch
 
