@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from swimring.ownership.deduplication.repeated_calls import Delivery
+from swimring.ownership.leases.pauses import Pauses
 from swimring.testing import run_simulation
 from tests.support.simulation.settled_cluster import settled_cluster
 from tests.support.state.late_orders import Poor, Shop
@@ -30,12 +31,14 @@ async def refused_while_the_owner_pauses(*, durable: bool) -> int:
 
 @pytest.mark.invariant
 @pytest.mark.parametrize("durable", [True, False])
-def test_the_attempt_in_the_socket_of_a_paused_owner_takes_no_effect(seed, durable):
+def test_the_attempt_in_the_socket_of_a_paused_owner_takes_no_effect(seed, durable, monkeypatch):
+    monkeypatch.setattr(Pauses, "doubts_caller", lambda *_: False)  # so only the stored error stops it
     assert run_simulation(lambda: refused_while_the_owner_pauses(durable=durable), seed=seed) == 0
 
 
 def test_without_the_stored_error_that_attempt_takes_the_money(monkeypatch):
     monkeypatch.setattr(Delivery, "must_store", lambda *_: False)
+    monkeypatch.setattr(Pauses, "doubts_caller", lambda *_: False)  # as if the network had delayed the attempt
     totals = (run_simulation(lambda: refused_while_the_owner_pauses(durable=True), seed=seed) for seed in range(20))
     assert 50 in totals
 
