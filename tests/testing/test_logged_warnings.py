@@ -95,13 +95,13 @@ async def charge_the_price_of_the_moment(request: Request, reminder: Reminder[st
     await request.node.call(add, reminder.data, round(trio.current_time() * 1000))
 
 
-def test_a_call_that_diverges_only_after_a_fault_is_found():
+def test_a_call_that_diverges_only_after_a_fault_is_found(in_a_sweep):
     async def test(cluster):
         node = await start(cluster, app)
         await node.call(plan, "a", "charge", "b")
         await trio.sleep(60)
 
-    summary = "\n".join(explore(test).summary())
+    summary = "\n".join(explore(test, only="" if in_a_sweep else "lose at the reply").summary())
     assert "once.diverged: wallets:add of key 'b'" in summary
     assert "warns without a fault" not in summary
 
@@ -112,14 +112,14 @@ async def pay_by_sending(request: Request) -> None:
     await wallets.of(request).send(add, "shop", 1)
 
 
-def test_a_sent_payment_passes_each_fault():
+def test_a_sent_payment_passes_each_fault(in_a_sweep):
     async def test(cluster):
         node = await start(cluster, app)
         await node.call(pay_by_sending, "ada")
         await trio.sleep(60)
         assert [await node.call(add, key, 0) for key in ("ada", "shop")] == [-1, 1]
 
-    search = explore(test, 30)
+    search = explore(test, 30 if in_a_sweep else 3)
     assert search.failure is None
     assert "once." not in "\n".join(search.summary())
 
