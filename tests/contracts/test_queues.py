@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from swimring import Later
+from swimring.client import connect_blocking
 from swimring.ownership.queues import retention
 from swimring.state import span_of
 from tests.support.databases.fail_over import open_nodes
@@ -71,6 +72,10 @@ async def test_backlogs_are_listed_by_prefix_without_opening_their_keys(open_nod
     async def put_off(queue, request, record):
         raise Later(after=3600)
 
+    def list_from_a_client(node):
+        with connect_blocking(node.me.address, cluster=node.cluster) as mesh:
+            return [(each.key, each.count, each.status) for each in mesh.backlogs(queue.jobs, prefix="a/")]
+
     queue = Queue(put_off, keep=3600)
     async with open_node_of(queue) as (node,):
         for key in "a/2", b"a/\xff", "a0", "a/empty":
@@ -81,7 +86,7 @@ async def test_backlogs_are_listed_by_prefix_without_opening_their_keys(open_nod
         while not [each async for each in node.backlogs(queue.jobs, prefix="a/1") if each.status == "later"]:
             pass  # each query waits for the database, and so does the commit of that `Later`
     async with open_node_of(queue) as (node,):
-        listed = [(each.key, each.count, each.status) async for each in node.backlogs(queue.jobs, prefix="a/")]
+        listed = await trio.to_thread.run_sync(list_from_a_client, node)
         assert listed == [("a/1", 1, "later"), ("a/2", 2, "paused"), (b"a/\xff", 3, "paused")]
         assert node.ownership_statistics().scopes == 0
 

@@ -219,5 +219,5 @@ async def test_healthy_paused_and_closed_queues_are_shown_and_each_offered_comma
         await engineer.opens(f"#/key?service=post&key={slow}")
         await engineer.sees("#queues", "until the queue is resumed")
         await office.run_offered("state resume")
-        (due,) = (await swimring_json("state", "due", "--prefix", slow, *office.where))["due"][-1:]
+        (due,) = (await swimring_json("state", "due", "--prefix", slow, *office.where))["due"]
         assert (due["name"], due["oldest_key"]) == ("scans", slow)

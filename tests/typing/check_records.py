@@ -32,3 +32,5 @@ async def from_outside(node: Node, mesh: Mesh, blocking: BlockingMesh) -> None:
     assert_type(await node.find(chats, order="-user"), Found[Chat])
     assert_type(await mesh.find(chats, limit=5), Found[Chat])
     assert_type(blocking.find(chats).states["k"], Chat)
+    assert_type((await anext(mesh.backlogs(messages, prefix="a/"))).count, int)
+    assert_type(next(blocking.backlogs(messages)).age, float)

@@ -109,7 +109,7 @@ async def test_hung_calls_and_reminders_are_amber_with_their_lines_and_stay_in_t
         await trio.sleep(28)
         assert await port.findings() == {}
         await trio.sleep(60)
-        assert await port.findings() == {"old": ["warn", "app reminder mail", "shop nap"]}
+        assert await port.findings() == {"old": ["warn", "shop nap", "app reminder mail"]}  # most calls first
         text = (await shown(port, "old"))["text"]
         assert "at nap (marked_shop.py:" in text
         assert "at mail (test_causes.py:" in text
