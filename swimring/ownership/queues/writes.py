@@ -1,19 +1,20 @@
 """The writes that a round makes without the turn of its key.
 
-A write stores all edits of the key's records. So a round must not write while another handler has unwritten ones:
+The handler that has the turn may have unwritten edits, which an error has to undo. So a round writes *ahead* of these:
 
-    a transaction    appends a record ... waits ................ raises, which has to undo the append
-    the round                              moves the cursor      would have stored the append
+    a transaction    appends a record ... waits ................ raises, which undoes only the append
+    the round                              moves the cursor
 
-Invariant: a round writes only what it has edited itself. It takes the turn if another handler has edited records, sent
-a call, or deferred this queue, or has left a change unsaved. A handler that only changes the state does not hold it up.
+Invariant: a round stores nothing of a handler that still runs. But the cursor never passes a change that an ended turn
+has left unsaved, since the consumer may have made it. Only then does a round need the turn, and while a transaction has
+set the queue's time or deleted the key, which would overwrite the round's reminder.
 """
 
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from swimring.errors import LocalProtocolError, SwimringError
+from swimring.errors import LocalProtocolError
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.turn import REMINDER, RETURNED, PlainTurn
 from swimring.ownership.turns.key_lock import in_turn
@@ -33,11 +34,12 @@ class RoundWrites:
         self._stored = stored
 
     async def between_turns(self, write: Callable[[], None]) -> None:
-        """Call ``write`` when no other handler has unwritten edits."""
+        """Call ``write`` at once if that is safe, and else in a turn."""
         working = self._key.working
         has_edits = self._backlog.records.log.has_changes or bool(working.log.staged)
+        has_unsaved = working.has_put_off_save or (has_edits and not self._key.owned.saves_changes)
         has_set_queue = working.transaction is not None and working.transaction.has_set(self._backlog.name)
-        if not (has_edits or has_set_queue or working.has_put_off_save):
+        if not (has_unsaved or has_set_queue):
             write()
             return
         async with in_turn(self._key, is_call=False):
@@ -50,15 +52,9 @@ class RoundWrites:
         await self.between_turns(partial(self._move_cursor, done))
 
     def _move_cursor(self, done: int) -> None:
-        if self._stored.find() is None:
-            return
-        try:
-            self._backlog.move_cursor(done, self._stored.in_hand)
-        except SwimringError:  # too many edits wait for the storage
-            self._backlog.records.log.undo()
-            raise
-        self._write_edits()
-        self._stored.note_finished()
+        if self._stored.find() is not None:
+            self._write_ahead(partial(self._backlog.move_cursor, done, self._stored.in_hand))
+            self._stored.note_finished()
 
     async def replace_in_hand(self, changed: list[Waiting]) -> None:
         """Write other values for the records in hand."""
@@ -67,10 +63,9 @@ class RoundWrites:
 
     def _rewrite(self, changed: list[Waiting]) -> None:
         self._stored.current()
-        self._backlog.rewrite(changed)
-        self._write_edits()
+        self._write_ahead(partial(self._backlog.rewrite, changed))
 
-    def _write_edits(self) -> None:
-        self._backlog.records.log.disown()
+    def _write_ahead(self, edit: Callable[[], None]) -> None:
+        self._backlog.records.log.write_ahead(edit)
         log = self._key.working.log
-        log.write(log.last)
+        log.write(log.last, is_working=False)

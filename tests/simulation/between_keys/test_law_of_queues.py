@@ -109,7 +109,8 @@ class Neighbours:
 
         @keys.on_reminder("timer", once=seed % 3 == 0)
         async def timer(request, reminder):
-            await trio.sleep(rng.choice([0, 0.2, 1.5]))
+            notes.of(request).append(-1)  # unwritten, while both consumers move their cursors
+            await trio.sleep(rng.choice([0, 0.2, 1.5, 4]))
             self.ticks[request.key] += 1
 
         self.note = note
