@@ -12,7 +12,7 @@ to clean up. The latency counts from before the append until the consumer begins
     light     ten jobs a second
     large     as ``busy``, with jobs of 100 kB
     models    as ``busy``, with a pydantic model that has five others in it
-    quiet     one job for each of 10,000 keys
+    quiet     one job for each of 10,000 keys, which the first round creates
 
 Times are taken with the real clocks. Only ``--count`` and ``--profile`` pace the clocks: see `rounds.pace_clocks`.
 """
@@ -81,8 +81,8 @@ def measure(name, sides, columns, options):
     if options.removal:
         load = load._replace(settles_for=REMOVED_WITHIN)
     rounds = {side: [] for side in sides if load.shape in side.shapes}
-    for side in rounds:  # this opens the keys, and lets the database make its plans
-        side.run(load._replace(calls=min(load.keys, load.calls), producers=32, pause=0))
+    for side in rounds:  # this opens the busy keys, and lets the database make its plans
+        side.run(load._replace(calls=min(load.keys, load.calls, 600), producers=32, pause=0))
     for _ in range(options.rounds):
         for side, results in rounds.items():
             results.append(side.run(load))

@@ -4,7 +4,7 @@ Lanes are tasks, so the time slices of the workers do not bound them. A thousand
 run in one iteration of the loop, and the node would read no socket meanwhile.
 
 Invariant: the lanes of a node take about one time slice in each iteration. While calls wait in the admission queue,
-they take one in `_OVERLOAD_PAUSE`, so that no queue stands still.
+they take about a tenth of the time, so that no queue stands still.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
@@ -16,7 +16,10 @@ import trio
 from swimring._internal.clean_tasks import start_clean
 from swimring.rpc import TIME_SLICE, StartedCoroutine, Workers
 
-_OVERLOAD_PAUSE: Final = 10 * TIME_SLICE
+_CALLS_GET: Final = 9
+"""Times the time of the lanes, on an overloaded node."""
+_LONGEST_PAUSE: Final = 0.5
+"""Seconds. The overload may be over long before a very slow step is made up for."""
 _LEAST_STEP: Final = TIME_SLICE / 100
 """Seconds that a step is assumed to take at least. That bounds how many lanes go on together."""
 _FADING: Final = 0.9
@@ -74,7 +77,7 @@ class TimeShare:
     async def _move_line(self) -> None:
         while self._line:
             if self._workers.is_overloaded:
-                await trio.sleep(_OVERLOAD_PAUSE)
+                await trio.sleep(min(_CALLS_GET * self._spent, _LONGEST_PAUSE))
             self._spent = 0.0
             self._line.unpark(count=max(1, int(TIME_SLICE / self._long_step)))
             await trio.lowlevel.checkpoint()
