@@ -190,7 +190,7 @@ def has_lane(entry: StoredReminder) -> bool:
     return entry.data.startswith(_ENCODED_TAG, 1)
 
 
-# -------------------------------------------------- queries of a whole list, which make no call for each of its entries
+# ---------------------------------------------------------------------------------------------- queries of a whole list
 
 OF_OUTBOX: Final = tuple(name for name, kind in _BUILT_IN.items() if kind.family is Family.SENT_CALLS)
 """The names of the family of sent calls."""
@@ -204,6 +204,11 @@ def of_outbox(entries: Reminders) -> Reminders:
 def for_handlers(entries: Reminders) -> Reminders:
     """Return the entries with ``has_handler``."""
     return tuple([entry for entry in entries if entry.name not in OF_OUTBOX])
+
+
+def without_lanes(entries: Reminders) -> Reminders:
+    """Return the entries without ``has_lane``."""
+    return tuple([entry for entry in entries if not (entry.data and has_lane(entry))])
 
 
 def find_expiry_timer(entries: Reminders) -> StoredReminder | None:
