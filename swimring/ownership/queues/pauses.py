@@ -32,11 +32,16 @@ _ROUNDING: Final = 1e-5
 
 
 def paused(reminder: StoredReminder, *, now: float) -> StoredReminder:
-    """Return the reminder of a queue that is paused. It is deferred too, so that no node reports its wait."""
+    """Return the reminder of a queue that is paused.
+
+    It is deferred too, so that release 0.18 does not report its wait. One that has failed is reported in any case, and
+    keeps whether it waits for a retry or for a `Later`.
+    """
     if is_paused(reminder, now=now):
         return reminder
     progress = progress_of(reminder) or Progress()
-    return replace(reminder, due=reminder.due + _CENTURY, data=progress._replace(is_deferred=True).to_data())
+    is_deferred = progress.is_deferred or not reminder.failures
+    return replace(reminder, due=reminder.due + _CENTURY, data=progress._replace(is_deferred=is_deferred).to_data())
 
 
 def resumed(reminder: StoredReminder, *, now: float) -> StoredReminder:
@@ -49,7 +54,7 @@ def resumed(reminder: StoredReminder, *, now: float) -> StoredReminder:
         due = now
     if not progress.is_open:  # else its round goes on, and has to recognise the time
         due = max(due, now)
-    is_deferred = due > now and not reminder.failures and not reminder.is_parked
+    is_deferred = progress.is_deferred and due > now and not reminder.is_parked
     return replace(reminder, due=due, data=progress._replace(is_deferred=is_deferred).to_data())
 
 

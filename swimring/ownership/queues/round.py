@@ -207,14 +207,21 @@ class Round(Attempt):
         return False
 
     async def _read(self, window: int, *, most: int) -> list[Waiting]:
-        """Return the next records; none if the queue is paused, or if the cursor has only had to pass deleted ones."""
+        """Return the next records; none if none may begin, or if the cursor has only had to pass deleted ones."""
         backlog = self._backlog
         waiting = await backlog.read(window, most=most)
-        if backlog.is_paused:
+        if not self._may_begin():
             return []
         if not waiting and (done := await backlog.find_end_of_deleted()) is not None:
             await self._writes.move_cursor(done)
         return waiting
+
+    def _may_begin(self) -> bool:
+        """Return whether a record may begin after a wait for the storage.
+
+        If the process has stalled in that wait, another node may have taken the key, and paused or run the queue.
+        """
+        return not self._backlog.is_paused and may_still_begin(self._host, "turn")
 
     async def _may_take(self, number: int) -> bool:
         """Return whether the handler may get a further record of the window that runs."""
@@ -324,7 +331,7 @@ class Round(Attempt):
         if drawn:  # a new field of the type has a factory, which would give another value in each attempt
             await self._writes.replace_in_hand([backlog.with_drawn_fields(record) for record in batch])
             await self._working.wait_committed()
-            if backlog.is_paused:
+            if not self._may_begin():
                 raise Later(0)
             values = [backlog.load(record) for record in stored.in_hand]
         if backlog.links:

@@ -245,8 +245,9 @@ class RoundReminder:
         elif retry:
             pause = retry[min(current.failures, len(retry) - 1)]
         pause *= 1 + _JITTER * draw_chance(self._working)
-        due = now + pause if has_own_time(current, self._begun) else current.due
+        is_deferred = not has_own_time(current, self._begun)
+        due = current.due if is_deferred else now + pause
         # If the storage has not returned the window, that is no attempt of its first record.
         failures = failed.failures if self.in_hand else current.failures
-        data = self._narrowed(current)._replace(is_open=False, has_old_answer=False).to_data()
+        data = self._narrowed(current)._replace(is_open=False, is_deferred=is_deferred, has_old_answer=False).to_data()
         self._reminders.update(replace(failed, due=due, failures=failures, data=data, notes=notes))

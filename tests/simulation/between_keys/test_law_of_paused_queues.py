@@ -14,7 +14,7 @@ import trio
 from swimring import Later, Request, Service
 from swimring.ownership.queues.backlog import Backlog
 from swimring.service import builtin_api
-from tests.support.state.queues import Queue
+from tests.support.state.queues import Queue, do_nothing
 from tests.support.system.simulated_commands import run_simulated
 
 OWN_WAIT, PAUSE = 100, 40
@@ -185,6 +185,48 @@ async def test_pauses_that_meet_each_step_of_a_round_keep_the_law(cluster, optio
     await queue.run(node, lambda _, jobs: jobs.resume())
     await trio.sleep(10)
     assert (await node.call(queue.state, "k"), broken) == ([*range(40)], [])
+
+
+@pytest.mark.swimring_allow_gaps
+@pytest.mark.parametrize("is_paused", [True, False])
+async def test_an_owner_that_has_stalled_in_a_read_asks_the_database_before_it_begins(cluster, is_paused, monkeypatch):
+    async def read_and_stall(*arguments, read=Backlog.read, **keywords):
+        found = await read(*arguments, **keywords)
+        monkeypatch.setattr(Backlog, "read", read)
+        owner.pause()
+        await trio.sleep(0.01)
+        return found
+
+    queue = Queue(do_nothing)
+    node = await queue.start(cluster, 3)
+    owner = cluster.owner_of("k")
+    monkeypatch.setattr(Backlog, "read", read_and_stall)
+    await node.call(queue.add, "k", [1, 2])
+    await trio.sleep(0.1)
+    assert owner.paused
+    if is_paused:
+        await queue.run(node, lambda _, jobs: jobs.pause())
+    await trio.sleep(5)
+    owner.resume()
+    await cluster.settled(consumers=True)
+    assert queue.seen == ([] if is_paused else [(1, 1), (2, 1)])
+
+
+@pytest.mark.parametrize("status", ["retry", "later"])
+@pytest.mark.parametrize("pauses_after", [1.3, 5], ids=["in hand", "waiting"])
+async def test_a_queue_that_has_failed_waits_for_the_same_after_a_pause(cluster, status, pauses_after):
+    async def work(queue, request, record):
+        await trio.sleep(0.3)
+        raise Later(OWN_WAIT) if record.attempt > 1 and status == "later" else ConnectionError("the provider is down")
+
+    queue = Queue(work, retry=[0.8, OWN_WAIT])
+    node = await queue.start(cluster)
+    await node.call(queue.add, "k", [1])
+    await trio.sleep(pauses_after)
+    await queue.run(node, lambda _, jobs: jobs.pause())
+    await trio.sleep(5)
+    await queue.run(node, lambda _, jobs: jobs.resume())
+    assert [backlog.status async for backlog in node.backlogs(queue.jobs)] == [status]
 
 
 @pytest.mark.swimring_allow_gaps
