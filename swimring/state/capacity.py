@@ -47,7 +47,7 @@ def fits_into_copy(state_size: int, reminders: Reminders, *, may_use_reserve: bo
 
 def can_add_mark(reminders: Reminders) -> bool:
     """Return whether a key may have records, whose mark is stored as one more reminder."""
-    return len(for_handlers(reminders)) < MAX_REMINDERS
+    return len(reminders) < MAX_REMINDERS or len(for_handlers(reminders)) < MAX_REMINDERS  # each edit asks
 
 
 def cut_errors(reminders: Reminders) -> Reminders:

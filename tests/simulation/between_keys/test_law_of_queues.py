@@ -97,7 +97,7 @@ class Neighbours:
         notes = keys.records("notes", int, keep=rng.choice([None, 0, 1000]))
         self.acknowledged, self.finished, self.ticks = set(), defaultdict(list), Counter()
 
-        @queue.app.on("note", once=True, pure=seed % 2 == 0)
+        @queue.app.on("note", once=True, pure=rng.random() < 0.5)
         async def note(request: Request, value: int) -> None:
             notes.of(request).append(value)
             await keys.of(request).remind("timer", after=0.1)
@@ -107,7 +107,7 @@ class Neighbours:
             await trio.sleep(rng.choice([0, 0, 0.01, 0.3, 3]) if record.value % 2 else 0)
             self.finished[request.key].append((record.id, record.value))
 
-        @keys.on_reminder("timer", once=seed % 3 == 0)
+        @keys.on_reminder("timer", once=rng.random() < 0.5)
         async def timer(request, reminder):
             notes.of(request).append(-1)  # unwritten, while both consumers move their cursors
             await trio.sleep(rng.choice([0, 0.2, 1.5, 4]))
@@ -123,8 +123,9 @@ class Neighbours:
             assert self.ticks[key]
 
 
-@pytest.mark.parametrize("faults", [FAULTS, ORDERLY], ids=["any", "orderly"])
-async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed, faults):
+@pytest.mark.three_cases
+async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed, in_a_sweep):
+    faults = ORDERLY if seed % 3 == 1 else FAULTS
     mode = ["single", "batch", "single", "named batch"][seed % 4]
     judge, rng = Judge(seed, mode), random.Random(seed)
     queue = Queue(judge, retry=[0.1, 1], batch=mode != "single", keep=rng.choice([None, 0, 1000]))
@@ -147,7 +148,7 @@ async def test_each_record_is_consumed_in_order_and_counts_once(cluster, seed, f
             acknowledged[key].update(values)
 
     async with cluster.load(append_or_delete, rate=1.5):
-        await cluster.random_faults(30, kinds=faults)
+        await cluster.random_faults(30 if in_a_sweep else 15, kinds=faults)
     judge.is_calm = True
     await trio.sleep(4)  # the last `Later` is over, whose consumer would count as paused
     await cluster.settled(consumers=True, sent_calls=True)
