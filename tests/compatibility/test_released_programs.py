@@ -91,6 +91,7 @@ def test_the_programs_of_a_page(page, published, tmp_path):
 def test_the_programs_of_the_guide(published, previous, tmp_path):
     for page in sorted(set((published / "docs/guide").glob("*.md")) - set(way_in(published / "docs"))):
         (project := tmp_path / page.stem).mkdir()
+        (project / "provider.py").touch()  # the page on queues leaves this module to its reader
         write_programs(page, project)
         for app, name in re.findall(r"(?m)^\$ swimring contract write (\S+) > (\S+)$", page.read_text()):
             write = [sys.executable, "-m", "swimring", "contract", "write", app]
