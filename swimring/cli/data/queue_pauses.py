@@ -135,6 +135,7 @@ class _Change:
         if self._refusal is not None:
             raise self._refusal
         if self._outcomes["no consumer"] and not (self._outcomes["changed"] or self._outcomes["unchanged"]):
+            self._failed.clear()  # the name is wrong, and not each key
             raise SwimringError(f"{self._service} has no consumer of records {self._name!r}")
 
     async def _change(self, mesh: Mesh, key: bytes) -> None:
@@ -146,6 +147,8 @@ class _Change:
             self._failed[to_key(key)] = error.reason if isinstance(error, CallError) else str(error)
         else:
             self._outcomes[outcome] += 1
+            if outcome == "no consumer":
+                self._failed[to_key(key)] = "its node lacks that consumer: repeat the command after the deploy"
 
     async def _send(self, mesh: Mesh, key: bytes) -> builtin_api.PauseOutcome:
         command, within = builtin_api.pause_queue, self._client.within

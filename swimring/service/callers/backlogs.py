@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from swimring._internal.key_lines import to_key
-from swimring.errors import ConfigError
+from swimring.errors import ConfigError, StateUnavailable
 from swimring.identity import KeyLike, key_bytes
 from swimring.service.builtin_api import list_queues, send
 from swimring.service.keys.consumers import Backlog
@@ -31,6 +31,8 @@ class BacklogPages:
             return None
         service = self._owned.service
         page = await send(self._request, list_queues, service, name=self._name, prefix=self._prefix, after=self._after)
+        if page.warning is not None:  # an operator's command shows such rows beside the warning, which no item has
+            raise StateUnavailable(page.warning, retry_after=1.0)
         self._after = page.after
         self._has_ended = page.after is None
         return [

@@ -254,3 +254,16 @@ async def test_the_commands_take_each_existing_key_of_a_prefix_and_create_none(c
         assert (await command(capfd, f"state pause post {line}"))[0] == expected
     assert await counts_of("resume post letters --all") == (0, 2, 1, [])
     assert len([key async for key in node.keys(post.app)]) == 3
+
+
+@pytest.mark.swimring_allow_gaps
+async def test_a_pause_names_the_keys_whose_node_lacks_the_consumer(cluster, capfd):
+    queue = Queue(do_nothing)
+    (old,) = await cluster.start(1, Queue(name="notes").app)
+    node = await queue.start(cluster)
+    keys = [f"k{number}" for number in range(8)]
+    for key in keys:
+        await node.call(queue.count, key, [1])
+    status, out, _ = await command(capfd, "state pause queue jobs --all")
+    failed = [failure["key"] for failure in json.loads(out)["failed"]]
+    assert (status, sorted(failed)) == (1, [key for key in keys if cluster.owner_of(key) is old])
