@@ -225,7 +225,7 @@ class Round(Attempt):
 
     async def _may_take(self, number: int) -> bool:
         """Return whether the handler may get a further record of the window that runs."""
-        if self._share.is_step_over:
+        if self._share.is_slice_over:
             await self._share.wait()
         current = self._goes_on_with()
         if current is None or self._clock() >= self.changed_at + ROUND_FOR:

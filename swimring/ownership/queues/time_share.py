@@ -58,13 +58,13 @@ class TimeShare:
             self._long_step = max(took, self._long_step * _FADING, _LEAST_STEP)
 
     @property
-    def is_step_over(self) -> bool:
-        """Whether the current lane has run for a whole slice without a wait."""
-        return self._now() - self._step_began > TIME_SLICE
+    def is_slice_over(self) -> bool:
+        """Whether the current lane has to `wait` before a further record of its window."""
+        return self._spent + self._now() - self._step_began > TIME_SLICE
 
     @property
     def is_spent(self) -> bool:
-        """Whether a lane has to `wait` before it begins a window."""
+        """Whether a lane has to `wait` before it begins a window. It overtakes neither lanes nor calls that wait."""
         return self._spent > TIME_SLICE or self._is_moving or self._workers.is_overloaded
 
     async def wait(self) -> None:
