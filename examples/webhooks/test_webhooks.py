@@ -85,7 +85,7 @@ async def test_an_endpoint_that_is_down_delays_no_other(
     await trio.sleep(60)
     assert (len(receiver.events["crm"]), len(receiver.events["mail"])) == (0, 3)
     receiver.down.clear()
-    await trio.sleep(300)
+    await trio.sleep(360)
     assert is_log(cluster, await outcomes(api, "crm"), failed=2, delivered=3)
 
 
@@ -94,7 +94,7 @@ async def test_an_event_is_given_up_and_its_log_expires(
 ) -> None:
     receiver.down.add("crm")
     await publish(api, 1)
-    await trio.sleep(sum(hooks.RETRY) + 600)
+    await trio.sleep(1.2 * sum(hooks.RETRY) + 600)  # each pause may grow by a fifth
     receiver.down.clear()
     await publish(api, 1)
     await trio.sleep(1)

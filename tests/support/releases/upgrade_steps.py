@@ -35,8 +35,16 @@ def say_any_key(source):
     return b"".join(lines).decode()
 
 
+def allow_longer_pauses(source):
+    """In the tests of the webhooks, wait a fifth longer for retries."""
+    if "hooks.RETRY" not in source:
+        return source
+    return re.sub(r"trio\.sleep\((300|sum\(hooks\.RETRY\))", r"trio.sleep(1.2 * \1", source)
+
+
 STEPS: list[Step] = [
     Step("a handler that can change its key", say_once_in_handlers),
     Step("say consume(once=False)", say_once_in_consumers),
     Step("that each client may choose any", say_any_key),
+    Step("= is_log(", allow_longer_pauses),
 ]
