@@ -26,6 +26,11 @@ app = Service("bank", queue_for=0.05)
 MISSING = {"ns": "bank", "cmd": "missing", "key": "k"}
 
 
+@app.on("peek")
+async def peek(request: Request) -> None:
+    await anext(aiter(request.streams["file"]))
+
+
 @app.on("pay", at_once=1)
 async def pay(request: Request, seconds: float) -> None:
     await trio.sleep(seconds)
@@ -142,6 +147,18 @@ async def test_a_generator_that_no_failed_call_has_read_stays_a_source(node):
     assert await node.call(upload, "k") == 40
     with pytest.raises(LocalProtocolError, match="make a new one"):  # it would upload nothing
         await node.call(upload, "k")
+
+
+async def test_a_generator_is_refused_after_a_call_that_has_read_only_its_beginning(node):
+    async def endless():
+        while True:
+            yield bytes(10)
+            await trio.sleep(1)
+
+    source = endless()
+    await node.call(peek.with_streams(file=source), "k")
+    with pytest.raises(LocalProtocolError, match="make a new one"):  # that call has closed it
+        await node.call(store.with_streams(file=source), "k")
 
 
 @pytest.mark.parametrize("kind", ["generator", "generator that never waits", "memory channel"])
