@@ -120,6 +120,24 @@ def test_each_item_of_a_built_field_comes_back_shared_or_copied_as_it_was(kind, 
         ] == copied
 
 
+@dataclass
+class Shelves:
+    items: list[Item]
+    by_sku: dict[str, list[Item]] = field(init=False)
+
+    def __post_init__(self):
+        self.by_sku = {item.sku: [item] for item in self.items}
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_group_of_a_built_field_comes_back_shared_or_copied_as_it_was(is_copy):
+    shelves, form = Shelves([Item("tea"), Item("rum")]), StateForm(Shelves, setting="shelves")
+    if is_copy:
+        shelves.by_sku["rum"] = [Item("rum")]
+    back, _unknown = form.restore(form.dump(shelves))
+    assert [back.by_sku[item.sku][0] is item for item in back.items] == [True, not is_copy]
+
+
 # -------------------------------------------------------------------------------------------------------------- slots
 
 
