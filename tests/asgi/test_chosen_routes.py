@@ -175,6 +175,23 @@ async def test_the_path_and_the_query_are_converted_and_checked(network, way, nu
 
 
 @simulated
+async def test_a_convertor_of_a_prefix_that_refuses_its_text_matches_no_route(network):
+    async def member(org: int) -> str:
+        return f"{org}/t"
+
+    given = {"key": member}
+    routers = asgi.route("GET /tab", show, given=given), asgi.routes(show, times, given=given)
+    async with served(network, *routers, prefix="/{org:int}") as web:
+        for org, status in ("7", 200), ("7" * 5000, 404):
+            assert (await web.fetch("GET", f"/{org}/tab")).status == status
+            assert (await web.post(f"/{org}/tabs/show")).status == status
+            async with web.connect("WS", f"/{org}/tabs/times?factor=3") as socket:
+                await socket.send({"item": 2})
+                assert await socket.receive() in ([{"item": "7/t 6"}] if status == 200 else [404, 1000])
+        assert (await web.post("/7/tab")).headers["allow"] == "GET, HEAD"
+
+
+@simulated
 async def test_a_client_cannot_send_a_value_of_the_path_again_nor_a_body_that_would_be_ignored(network, way):
     routers = (
         *tab_routes(),

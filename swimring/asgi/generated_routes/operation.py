@@ -23,6 +23,11 @@ _OF_OTHER_FRAMEWORKS: Final = re.compile(r"/:\w|<[\w:]+>")
 """A parameter as Express or Flask write it. Starlette would take it for plain text."""
 
 
+def has_convertor(path: str) -> bool:
+    """Return whether a parameter of ``path`` has a convertor that may refuse its text."""
+    return any(convertor not in {"", ":str", ":path"} for _, convertor in PARAM_REGEX.findall(path))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
     """Where a handler answers. A WebSocket has the method of its handshake, which is GET."""
@@ -68,11 +73,6 @@ class Operation:
     def parameters(self) -> list[str]:
         """The names in the braces of the path."""
         return [name for name, _ in PARAM_REGEX.findall(self.path)]
-
-    @property
-    def converts(self) -> bool:
-        """Whether a parameter of the path has a convertor that may refuse its text."""
-        return any(convertor not in {"", ":str", ":path"} for _, convertor in PARAM_REGEX.findall(self.path))
 
     def _check_path(self) -> None:
         literal = PARAM_REGEX.sub("_", self.path)
