@@ -48,7 +48,7 @@ web.include_router(asgi.routes(page, **any_key))
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 async def test_no_request_fails_in_a_roll_and_its_rollback(previous, tmp_path):
     async def post(server, path, **fields):
         return (await http.post(f"http://{server}{path}", json=fields)).raise_for_status().json()
@@ -64,7 +64,7 @@ async def test_no_request_fails_in_a_roll_and_its_rollback(previous, tmp_path):
 
     async def serve(version, name, seed):
         server = f"127.0.0.1:{free_port()}"
-        options = "--http", server, "--web", f"{program}:web", "--profile", "wan", "--admin", "off"
+        options = "--http", server, "--web", f"{program}:web", "--admin", "off"
         node = await start(stack, version, name, seed, program=program, storage=tmp_path / "db", options=options)
         await node.wait_said("answers HTTP")
         return node, server
@@ -73,7 +73,8 @@ async def test_no_request_fails_in_a_roll_and_its_rollback(previous, tmp_path):
     drinks = dict.fromkeys("abcdef", 0)
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(4 * HANGS))
-        http = await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=HANGS))
+        closing = {"Connection": "close"}  # a node that leaves waits 5 s for an idle connection
+        http = await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=HANGS, headers=closing))
         leaving, its_server = await serve(previous, "old", "127.0.0.1:1")
         for version, name in (ROOT, "new"), (previous, "back"):
             await add_to_all(its_server)

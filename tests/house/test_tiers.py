@@ -51,7 +51,6 @@ MAY_WAIT_FOR_A_RELEASE = (
     # These take long in real time.
     "tests/compatibility/test_deploy_shapes.py",
     "tests/compatibility/test_rolled_access.py",
-    "tests/compatibility/test_rolled_routes.py",
     "tests/compatibility/test_rolled_secret.py",
     "tests/dashboard/test_rolled_pages.py",
     "tests/integration/test_bulk_job.py::test_no_call_of_the_job_fails",
