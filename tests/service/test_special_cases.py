@@ -16,6 +16,7 @@ from swimring import CallError, Channel, ConfigError, InvalidRequest, Reminder, 
 from swimring.asgi.generated_routes import heavy_input
 from swimring.asgi.program_state import publish
 from swimring.codec import decode, encode
+from swimring.recipes import Topics
 from swimring.service import Dispatcher, contract_review, contract_source
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
@@ -340,6 +341,17 @@ async def test_the_node_refuses_an_internal_case_that_a_client_selects_through_a
         assert (await chosen.post("/api/shop/price?key=child", {"guest": "child"})).status == 400
         assert (await chosen.post("/api/shop/price?key=ada", {"guest": "ada"})).json == 300
         assert (await given.post("/api/shop/price")).json == 100
+
+
+@pytest.mark.parametrize(("names", "status"), [(["key"], 400), (["key", "topic"], 200), (["topic"], 200), ([], 200)])
+async def test_the_node_refuses_a_contract_of_topics_whose_route_gives_only_the_key(cluster, names, status):
+    news = Topics("news", str)
+    (one,) = await cluster.start(1, news)
+    body = {"payload": "hello"} if "topic" in names else {"payload": "hello", "topic": "ada"}
+    async with routes_on(
+        one.node, api=imported(contract_source(news, [])).api, given=dict.fromkeys(names, child)
+    ) as web:
+        assert (await web.post("/api/news/send", body)).status == status
 
 
 @pytest.mark.parametrize(
