@@ -152,6 +152,8 @@ async def test_no_report_lacks_the_work_of_a_node_that_drains_and_each_finding_l
         assert findings["reminders"]["found"].endswith("last with ConnectionError: MARK server")
         assert "swimring state restart post eve --parked" in findings["parked"]["do"]
         assert "record 1 has failed" in findings["queues"]["found"]
+        assert "--retry letters`" in findings["queues"]["do"]
+        assert "`--drop letters --record 1`" in findings["queues"]["do"]
         (consumer,) = (await swimring_json("state", "due", *office.where))["consumers"]
         assert (consumer["key"], consumer["first"], consumer["error"]) == (queue, 1, "ConnectionError: MARK server")
 

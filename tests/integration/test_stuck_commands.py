@@ -122,7 +122,7 @@ def test_parked_reminders_are_listed_dropped_and_run_by_the_identity_of_the_serv
         ("state restart inventory kk", "ops", 1, "kk of inventory was not restarted: the key has no state"),
         ("state restart inventory k --id 7", "ops", 2, "it belongs to --drop NAME"),
         ("state restart inventory k", "orders", 1, "refuses: orders may not call swimring/restart_key"),
-        ("state pause inventory mails k", "ops", 1, "inventory has no consumer of records 'mails'"),
+        ("state pause inventory mails k", "ops", 1, "inventory has no consumer of records 'mails'; its queues: none"),
         ("state resume inventory mails k", "orders", 1, "refuses: orders may not call swimring/pause_queue"),
         ("state due invnetory", "ops", 2, "the cluster has: inventory"),
         ("state due", "orders", 1, "the list is incomplete. a, b: "),

@@ -30,12 +30,12 @@ _ADVICE: Final = {
     ),
     "queues": (
         "a consumer fails, hangs or is too slow, and the later records of its key wait",
-        "mend the handler; then `swimring state restart {words} --retry NAME` tries at once, "
-        "with `--anew` also a call that may have taken effect, and `--drop NAME --record ID` deletes a record",
+        "mend the handler; then `swimring state restart {words} --retry {name}` tries at once, "
+        "with `--anew` also a call that may have taken effect, and `--drop {name} --record {record}` deletes a record",
     ),
     "unconsumed": (
         "a deploy has removed or renamed their consumer; the records stay",
-        "deploy the consumer again, or give them up with `swimring state restart {words} --drop NAME`",
+        "deploy the consumer again, or give them up with `swimring state restart {words} --drop {name}`",
     ),
     "parked": (
         "nodes have died while they ran these reminders, or a retry was refused",
@@ -154,11 +154,20 @@ def unchecked(subject: str, found: str) -> Finding:
     return _finding("unchecked", WARN, subject, found)
 
 
-def _advice(check: str, words: str | None = None) -> tuple[str, str]:
+def _advice(check: str, words: str | None = None, *, name: str = "NAME", record: str = "ID") -> tuple[str, str]:
     """Return the meaning and the remedy. Without the ``words`` that name a key, all findings of a check share them."""
     means, do = _ADVICE[check]
     look = "the view of the key" if words is None else f"`swimring state show {words}`"
-    return means, do.format(look=look, words=words or "SERVICE KEY")
+    return means, do.format(look=look, words=words or "SERVICE KEY", name=name, record=record)
+
+
+def _advice_about(check: str, row: ReminderRow | LineRow) -> tuple[str, str]:
+    """Return the advice with commands that an operator can paste. In a batch, the operator has to choose the record."""
+    words = shell_words(row.ns, to_key(unquote(row.key)))
+    if isinstance(row, LineRow) or row.queue is None:
+        return _advice(check, words)
+    has_one_record = 0 < row.queue.first == row.queue.last
+    return _advice(check, words, name=shell_words(row.name), record=str(row.queue.first) if has_one_record else "ID")
 
 
 def _finding(check: str, verdict: str, subject: str, found: str) -> Finding:
@@ -173,7 +182,7 @@ class _Writer:
     for_operator: bool
 
     def about_key(self, check: str, verdict: str, row: ReminderRow | LineRow, found: str) -> Finding:
-        means, do = _advice(check, shell_words(row.ns, to_key(unquote(row.key))) if self.for_operator else None)
+        means, do = _advice_about(check, row) if self.for_operator else _advice(check)
         subject = f"key {row.key} of {row.ns}"
         return KeyFinding(
             check=check, verdict=verdict, subject=subject, found=found, means=means, do=do, service=row.ns, key=row.key

@@ -91,7 +91,9 @@ class _Change:
         self._client = client
         self._is_paused = is_paused
         self._verb = "paused" if is_paused else "resumed"
-        self._outcomes = Counter[builtin_api.PauseOutcome]()
+        self._outcomes = Counter[str]()
+        self._other_queues: list[str] | None = None
+        """Those of a node that has no consumer of this name."""
         self._failed: dict[Key, str] = {}
         self._refusal: PermissionError | None = None
 
@@ -134,9 +136,10 @@ class _Change:
         """Raise what would be the end of each further key too."""
         if self._refusal is not None:
             raise self._refusal
-        if self._outcomes["no consumer"] and not (self._outcomes["changed"] or self._outcomes["unchanged"]):
+        if self._other_queues is not None and not (self._outcomes["changed"] or self._outcomes["unchanged"]):
             self._failed.clear()  # the name is wrong, and not each key
-            raise SwimringError(f"{self._service} has no consumer of records {self._name!r}")
+            others = ", ".join(self._other_queues) or "none"
+            raise SwimringError(f"{self._service} has no consumer of records {self._name!r}; its queues: {others}")
 
     async def _change(self, mesh: Mesh, key: bytes) -> None:
         try:
@@ -146,8 +149,10 @@ class _Change:
         except SwimringError as error:
             self._failed[to_key(key)] = error.reason if isinstance(error, CallError) else str(error)
         else:
-            self._outcomes[outcome] += 1
-            if outcome == "no consumer":
+            if isinstance(outcome, str):
+                self._outcomes[outcome] += 1
+            else:
+                self._other_queues = outcome
                 self._failed[to_key(key)] = "its node lacks that consumer: repeat the command after the deploy"
 
     async def _send(self, mesh: Mesh, key: bytes) -> builtin_api.PauseOutcome:

@@ -12,7 +12,8 @@ from swimring.state.consumers import Progress, progress_of, retried
 def check_retry(owned: OwnedKeys[Any], reminders: Reminders, name: str, record: int | None) -> None:
     """Raise `InvalidRequest` unless records ``name`` wait for a consumer, and ``record`` among them if it is given."""
     if not owned._kinds[name].has_lane:  # noqa: SLF001 - hidden only from users
-        raise InvalidRequest(f"the program has no consumer of records {name!r} for this key")
+        others = ", ".join(owned._consumed) or "none"  # noqa: SLF001
+        raise InvalidRequest(f"the program has no consumer of records {name!r} for this key; its queues: {others}")
     progress = next((progress_of(reminder) for reminder in reminders if reminder.name == name), None)
     if progress is None or not progress.waiting:
         raise InvalidRequest(f"no record of {name!r} waits for its consumer")

@@ -38,7 +38,7 @@ from typing import Final, override
 import trio
 
 from swimring._internal.clean_tasks import start_clean
-from swimring._internal.error_codes import ErrorCode, with_code
+from swimring._internal.error_codes import ErrorCode, note_records, with_code
 from swimring._internal.log_throttle import LogThrottle
 from swimring.codec import encode, noting_drawn
 from swimring.containment import failure_in_task
@@ -75,6 +75,8 @@ type _Handle = Callable[..., Awaitable[object]]
 
 class Round(Attempt):
     """One attempt of a consumer's reminder."""
+
+    _FOR_FRESH_ANSWER = "let the called handler raise"
 
     def __init__(
         self,
@@ -128,6 +130,10 @@ class Round(Attempt):
     def _still_set(self) -> StoredReminder | None:
         return self._stored.find()
 
+    @override
+    def _describe(self) -> str:
+        return f"the consumer {self._backlog.name!r} of key {self._working.key!r}"
+
     @property
     def last_in_hand(self) -> int:
         """The id of the last record that the handler has; 0 without one."""
@@ -171,6 +177,7 @@ class Round(Attempt):
             raise
         if isinstance(error, OwnershipLost) and not self._host.can_commit():
             raise error
+        records = self._stored.describe_in_hand() if self._stored.in_hand else None
         if self._still_set() is not None:
             if isinstance(error, OwnershipLost) and self._stored.in_hand:  # the key is still here, so it is logged
                 cause, error = error, LocalProtocolError(f"the consumer of {self._backlog.name} has failed: {error}")
@@ -182,6 +189,8 @@ class Round(Attempt):
             return False
         with suppress(OwnershipLost, Overloaded):  # without this commit, the retry merely comes without a pause
             await self._reminders.commit()
+        if records is not None:
+            note_records(error, records)
         raise error
 
     async def _run_window(self, handle: _Handle, window: int) -> bool:

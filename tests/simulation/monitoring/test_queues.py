@@ -79,12 +79,13 @@ def measured(port):
     return statistics.waiting_records["mail"], round(statistics.oldest_records["mail"], -1)
 
 
-async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_succeeds(cluster):
+async def test_a_failing_consumer_shows_its_key_record_and_error_until_a_retry_succeeds(cluster, caplog):
     mail = Mail()
     (port,) = await start_ports(cluster, 1, mail.app)
     await port.node.call(mail.write, "ada", [1, "bad", 3])
     await trio.sleep(100)
     assert measured(port) == (2, 100)
+    assert "failed at record 2 of letters in key 'ada'" in caplog.text
     assert await port.findings() == {"queues": ["warn", "key ada of mail"]}
     (words,) = await found(port)
     assert words.startswith("its queue letters has 2 records, and the oldest has waited for 100 s")
@@ -141,6 +142,43 @@ async def test_the_query_the_command_and_the_dashboard_show_the_same_queues_and_
     await port.node.call(mail.hold, "acme/retry")
     await trio.sleep(40)
     assert (await port.findings())["queues"] == ["warn", "key acme/due of mail"]  # it hangs, and no other is a warning
+
+
+async def test_the_command_gives_a_waiting_queue_one_line_and_a_paused_one_no_failure(cluster, capsys):
+    mail = Mail()
+    (port,) = await start_ports(cluster, 1, mail.app)
+    await port.node.call_many(mail.write, ["ada", "bob"], ["bad"])
+    await trio.sleep(2)
+    await port.node.call(mail.hold, "bob")
+    survey = DueSurvey((), within=1)
+    with belonging_to("shell"):
+        async with connect(f"{port.node.name}:7979") as mesh:
+            await survey.ask_all(mesh)
+    print_survey(survey, now=0, as_json=False)
+    first, gap, title, _, *lines = capsys.readouterr().out.splitlines()
+    assert (first, gap, title[:6]) == ("nothing is due now, but some work waits", "", "queues")
+    ada, bob = sorted(line.split() for line in lines)
+    assert ("retry" in ada, ada[-1], bob[-4:]) == (True, "MARK", ["paused", "-", "-", "-"])
+
+
+async def test_the_warning_about_a_refused_debit_names_the_consumer(cluster, caplog):
+    app = Service("jobs")
+    jobs = app.own_keys(int, durable=True).records("jobs", int)
+
+    @app.on("debit", once=True)
+    async def debit(request: Request, job: int | None = None) -> None:
+        if job:
+            jobs.of(request).append(job)
+
+    @jobs.consume()
+    async def run(request: Request, record: DueRecord[int]) -> None:
+        await request.node.call(debit, "wallet")
+        raise Later(5)
+
+    await (await cluster.start(1, app))[0].node.call(debit, "ada", 1)
+    await trio.sleep(7)
+    (warning,) = (text for text in caplog.messages if "runs again" in text)
+    assert (warning.startswith("the consumer 'jobs' of key 'ada'"), "reminder" in warning) == (True, False)
 
 
 async def test_queues_beyond_one_answer_are_each_counted_once(cluster, monkeypatch):
@@ -268,12 +306,14 @@ async def test_a_mistyped_order_changes_nothing(cluster):
     before = (await due(port)).consumers
     for changes, reason in (
         ({"drop": ("letters", "")}, "is a consumer"),
-        ({"retry": ("leters", None)}, "no consumer of records 'leters'"),
+        ({"retry": ("leters", None)}, "no consumer of records 'leters' .* its queues: letters"),
         ({"retry": ("letters", 1)}, "2 to 2 do"),
         ({"retry": ("letters", 3)}, "2 to 2 do"),
     ):
         with pytest.raises(InvalidRequest, match=reason):
             await restart(port, **changes)
+    others = await port.node.call(builtin_api.pause_queue, None, "mail", b"ada", name="leters", is_paused=True)
+    assert list(others) == ["letters"]
     await trio.sleep(2)
     assert (await due(port)).consumers == before
 
