@@ -15,6 +15,7 @@ from swimring import (
     LocalProtocolError,
     Objects,
     Overloaded,
+    Reply,
     Request,
     Service,
     StreamReset,
@@ -181,6 +182,36 @@ async def test_of_two_calls_only_one_gets_an_iterator_unless_it_is_a_memory_chan
                 await sending.send(bytes(10))
             await trio.sleep(1)
     assert (sum(sizes), len(sizes)) == (40, 2 if kind == "memory channel" else 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "second_after", "expected"),
+    [("generator", 0.1, [40]), ("generator", 5, [40]), ("memory channel", 0.1, [20, 20])],
+)
+async def test_of_two_replies_only_one_gets_an_iterator_unless_it_is_a_memory_channel(
+    cluster, kind, second_after, expected
+):
+    sending, receiving = trio.open_memory_channel(0)
+    files, sizes, source = Service("files"), [], chunks() if kind == "generator" else receiving
+
+    @files.on("get")
+    async def get(request: Request) -> Reply[None]:
+        return Reply(None, streams={"file": source})
+
+    async def download(after):
+        await trio.sleep(after)
+        with suppress(CallError):
+            async with host.node.open(get, "k") as call:
+                sizes.append(len(await read_all((await call.result()).streams["file"])))
+
+    [host] = await cluster.start(1, files)
+    async with trio.open_nursery() as nursery, sending:
+        nursery.start_soon(download, 0)
+        nursery.start_soon(download, second_after)
+        for _ in range(4 if source is receiving else 0):
+            await trio.sleep(1)
+            await sending.send(bytes(10))
+    assert sizes == expected
 
 
 async def test_an_ordinary_generator_of_objects_goes_on_with_a_warning_unless_it_has_finished(node, caplog):
