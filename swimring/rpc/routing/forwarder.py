@@ -21,7 +21,6 @@ from swimring.identity import Key
 from swimring.instrument import Instrument, Instruments
 from swimring.mux import CallHeader, decode_failure
 from swimring.policies import MAX_HOPS
-from swimring.rpc.deduplication.inner_calls import AgeIfPaused
 from swimring.rpc.incoming.inbound_calls import IncomingCall, handler_span
 from swimring.rpc.incoming.load_shedding import DIRECT
 from swimring.rpc.pool.connection_pool import Peer, Pool
@@ -65,7 +64,7 @@ class Forwarding:
         view: Rebalancer,
         pool: Callable[[], Pool | None],
         wait_for_caller: Callable[[IncomingCall], Awaitable[None]],
-        age_if_paused: AgeIfPaused,
+        age_if_paused: Callable[[IncomingCall], float | None],
         instruments: Instruments | None = None,
         load_control: bool = True,
     ) -> None:

@@ -221,6 +221,46 @@ async def test_callers_that_wait_get_their_answers_for_one_ping_in_each_pause_an
     assert await owner.node.call(program.read, "ada") == ["coin"] * 12
 
 
+@pytest.mark.parametrize(("caller", "seconds"), [("local", 3), ("local", 100), ("remote", 3), ("gone", 100)])
+async def test_the_inner_call_of_a_paused_handler_is_new_only_if_its_caller_still_waits(cluster, caller, seconds):
+    shop, stats = Service("shop"), Service("stats")
+    shop.own_keys(int, durable=True)
+    counts = stats.own_keys(int, replicas=0)
+    works_for = 1 if caller == "gone" else 40  # the key would refuse the next owner's call after a long first run
+
+    @stats.on("count", once=True)
+    async def add(request: Request, amount: int) -> int:
+        counts.of(request).state += amount
+        return counts.of(request).state
+
+    @shop.on("order", once=True, cancellable=False)
+    async def order(request: Request) -> int:
+        with trio.CancelScope(shield=True):  # it goes on even if its key has moved
+            await trio.sleep(works_for)
+            return await request.node.call(add, "all", 1)
+
+    async def disturb():
+        await trio.sleep(works_for - 0.5)
+        await front.node.call(add, "all", 0)  # the key forgets its old answers
+        owner.pause()
+        await trio.sleep(seconds)
+        await front.node.call(add, "all", 0)
+        owner.resume()
+
+    owner, *_ = await cluster.start(2 if caller == "gone" else 1, shop)
+    (front,) = await cluster.start(1, stats)
+    await cluster.settled()
+    for second in range(0, 70, 5):
+        await front.node.repeated_as(str(second)).call(add, "all", 0)
+        await trio.sleep(5)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(disturb)
+        node = owner.node if caller == "local" else front.node
+        assert await node.within(300).call(order, next(keys_of(cluster, owner, "shop"))) == 1
+    await trio.sleep(20)
+    assert await front.node.call(add, "all", 0) == 1
+
+
 @pytest.mark.parametrize("kind", ["once", "inner", "sent", "reminder", "consumer", "step"])
 async def test_the_age_of_a_call_includes_the_sleep_of_its_machine(cluster, monkeypatch, kind):
     """Trio's clock stands meanwhile. With its age alone, the call would count again if its answer is forgotten."""
