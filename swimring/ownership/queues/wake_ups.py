@@ -5,11 +5,12 @@ Each commit derives them from the records that it stores. So no handler can forg
 
 import math
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, override
 
 from swimring._internal.value_class import replace
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.stored_work import KeyWork
+from swimring.ownership.group_commit.hand_off import hand_off_reminders
 from swimring.ownership.leases.lease import Lease
 from swimring.ownership.leases.open_records import OpenRecords
 from swimring.ownership.leases.states import State
@@ -29,6 +30,14 @@ class Armed(KeyWork[Activation]):
     def __init__(self, host: Activation) -> None:
         super().__init__(host)
         self.names: Final[set[str]] = set()
+
+    @override
+    def prepare_move(self) -> None:
+        """Disarm the queues that wait for a slot. The next owner would take their open windows for a crash."""
+        if self.names:
+            key = self._host
+            key.log.set_reminders(tuple([disarmed(key.lease, reminder) for reminder in key.log.reminders]))
+            hand_off_reminders(key.working)
 
 
 def with_wake_ups(lease: Lease, owned: OwnedKeys[Any], reminders: Reminders) -> Reminders:
