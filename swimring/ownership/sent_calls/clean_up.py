@@ -43,7 +43,11 @@ def _is_harmless_to_repeat(key: Activation, batch: Batch) -> bool:
     have_all_arrived = batch.ends and not any(batch.ends.values())
     if not have_all_arrived or not SentCall.is_once(batch.calls[0].data):
         return False
-    # A member announces which services have durable keys, but not which keys these are.
+    # A service may also have keys in memory, and a member does not announce which. So only this program can tell.
     message = SentCall.load(batch.calls[0].data).message
+    receiver = key.table.declaration_of(message["ns"], message["key"])
+    if receiver is None or not receiver.options.durable:
+        return False
+    # In the roll that makes the key durable, its owner may still keep it in memory.
     owner = key.table.context.rings.owner(message["ns"], message["key"])
     return owner is not None and Announcement.read(owner.metadata).has_service(message["ns"])

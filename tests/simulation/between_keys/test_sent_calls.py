@@ -301,6 +301,7 @@ async def test_the_next_commit_removes_a_call_that_its_receiver_would_recognise(
     post = Post()
     if receiver == "in memory":
         post.walls, receiver = Service("walls"), {"once": True}
+        post.walls.own_keys(int, keys="eve", durable=True)  # so the service is announced as durable
         post.walls.own_keys(int, replicas=0)
 
     @post.walls.on("take", **receiver)
@@ -309,7 +310,7 @@ async def test_the_next_commit_removes_a_call_that_its_receiver_would_recognise(
     async def send(own):
         await own.send(take, "bob")
 
-    await post.begin(cluster)
+    post.node = await start(cluster, 1, post.app, post.walls)
     await post.run(send)
     await trio.sleep(1)
     log = open_key(cluster, post.app, "ada").log
@@ -326,7 +327,9 @@ async def test_an_orderly_move_stores_that_a_call_has_arrived(cluster, monkeypat
     attempts, send = [], Batch.send
     monkeypatch.setattr(Batch, "send", lambda self, loaded: attempts.append(self) or send(self, loaded))
     monkeypatch.setattr("swimring.ownership.sent_calls.clean_up._CLEAN_UP_EVERY", 1e9)
-    post = await Post().begin(cluster, 2)
+    post = Post()
+    await start(cluster, 2, post.app, post.walls)
+    post.node = next(each for each in cluster.awake if each is not cluster.owner_of("ada", service=post.app)).node
     await post.send(("bob", 1))
     await trio.sleep(1)
     await cluster.owner_of("ada", service=post.app).drain()
