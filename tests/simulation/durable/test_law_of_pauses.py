@@ -221,6 +221,7 @@ async def test_callers_that_wait_get_their_answers_for_one_ping_in_each_pause_an
     assert await owner.node.call(program.read, "ada") == ["coin"] * 12
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("caller", "seconds"), [("local", 3), ("local", 100), ("remote", 3), ("gone", 100)])
 async def test_the_inner_call_of_a_paused_handler_is_new_only_if_its_caller_still_waits(cluster, caller, seconds):
     shop, stats = Service("shop"), Service("stats")
