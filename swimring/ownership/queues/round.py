@@ -211,7 +211,8 @@ class Round(Attempt):
                     await self._run_handler_for([record], handle)
             if backlog.done >= window:
                 return True
-            if not await self._may_take(backlog.done + 1):
+            is_last_deleted = backlog.done < waiting[-1].id  # until that is committed, each read returns it again
+            if is_last_deleted or not await self._may_take(backlog.done + 1):
                 break
         return False
 
