@@ -24,7 +24,8 @@ def log_if_cut_by_move(records: str, key: Activation) -> None:
     """Log a handler that was cancelled because its key has moved."""
     if key.lease.end_cause is LeaseEvent.REASSIGNED and not key.lease.is_restarted:
         text = "the consumer of %s was cancelled as the key moved, and runs again at the next owner. "
-        text += "If it needs more than %g s, raise budget= of own_keys"
+        text += "If it needs more than %g s, raise budget= of own_keys. "
+        text += "A consumer that waits for a call to its own service can be cancelled earlier"
         _log.warning(text, records, key.lease.options.budget, extra={"event": "key.overdue"})
 
 
