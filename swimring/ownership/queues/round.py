@@ -15,7 +15,7 @@ Invariant: a handler gets only records of a committed, open *window*, and the re
 cursor. So whatever a crash leaves, the next round knows three things:
 
 - which records may have run without a stored end: those of an open window, which is then *in doubt*. Only the first
-  of them can have made a call with ``once=True`` (see `Round._before_effect`), and sends its calls as repetitions;
+  of them can have made a call with ``once=True`` (see `once_commits.py`), and sends its calls as repetitions;
 - which batch to make: a window in doubt stays as it is until the cursor has reached its end;
 - to which record the failures and the notes of the reminder belong.
 
@@ -26,7 +26,27 @@ cursor. So whatever a crash leaves, the next round knows three things:
         _run_window      reads, and takes record after record
           _run_handler_for
 
-Other tasks call `on_tick`, `release_for_move` and `fail_for_restart`, and each commit of the key `_before_storing`.
+All that runs in the lane's task. Other tasks enter a round only by these methods, none of which waits:
+
+    who                     when                         method               what it may change
+    any commit of the key   during `_handle`             `_before_storing`    the reminder's cursor and window; after
+                                                                              a deletion, it cancels the handler
+    `Lanes._tick`           a window is `ROUND_FOR` old  `on_tick`            the phase, to `LAST`; it wakes a round
+                                                                              that stands, or narrows the window
+    `Lanes.hold`            the node drains              `end_standing`       nothing: it wakes the round
+    `Activation`            the key begins to move       `release_for_move`   ``lost``; it limits the handler's calls
+    `Activation`            an operator restarts it      `fail_for_restart`   the phase, to `ENDED`, with a failure
+
+So any ``await`` may raise `Cancelled`, and after any the round has to ask again for what it relies on:
+
+    what may have happened                         ask
+    the reminder is another object, or is gone     `RoundReminder.find`
+    the queue is deferred, or the key leaves       `_goes_on_with`
+    the queue is paused, or the process stalled    `_may_begin`, after a wait for the storage
+    the window is narrower                         `_may_take`
+    a record that was read is deleted              `Backlog.still_has`
+    the phase is `LAST` or `ENDED`                 `_phase`: see `round_phases.py`
+    ``finish()`` has moved the cursor              `RoundReminder.in_hand`, after the handler
 """
 
 import hashlib
@@ -47,7 +67,7 @@ from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.admission import may_still_begin
 from swimring.ownership.reminders.attempt import CUT_COMMITS_WITHIN, Attempt, StateBefore
-from swimring.ownership.reminders.dispatcher import LaneSlot
+from swimring.ownership.reminders.lane_slots import LaneSlot
 from swimring.rpc import OutgoingCall, ReminderCalls
 from swimring.service import DueBatch, DueRecord, Later
 from swimring.state import StoredReminder
@@ -55,8 +75,10 @@ from swimring.state.consumers import Progress, progress_of
 
 from .accessor import ConsumerAccessor
 from .backlog import Backlog, Waiting
+from .once_commits import OnceCommits
 from .own_calls import OwnCalls
 from .reports import log_deletion, log_if_cut_by_move, log_undecidable, report_old_answer
+from .round_phases import NEXT_PHASE, Phase
 from .round_reminder import RoundReminder, begin_round, progress_in
 from .time_share import TimeShare
 from .wake_ups import Armed
@@ -88,43 +110,36 @@ class Round(Attempt):
         share: TimeShare,
         warnings: LogThrottle,
     ) -> None:
-        """As `Attempt`, in the lane that has ``slot``."""
+        """Begin the next attempt of ``due``, in the lane that has ``slot``."""
         clock = host.table.context.boot_time
+        backlog, progress = Backlog(host, due.name), progress_of(due) or Progress()
+        now = clock()
+        armed = host.work(Armed).names
+        is_armed = progress.is_open and due.name in armed
+        armed.discard(due.name)
+        has_new_window = is_armed or progress.window <= backlog.done
+        needs_own_commit = not is_armed or now - due.due > _ARMED_FOR
+        begun = begin_round(due, backlog, is_armed=is_armed, now=now)
+        super().__init__(host, begun, needs_own_commit=needs_own_commit, clock=clock, warnings=warnings)
+
         self._slot: Final = slot
         self._window_calls: Final = calls
         self._share: Final = share
-        self._backlog: Final = Backlog(host, due.name)
-        self._may_stand = False
-        """Whether its window may move on. That of an earlier attempt does not, and no window of a slow round does."""
-        self._is_standing = self._has_ended = False
-        self._follows_crash = False
-        """Whether the last round has ended with its node. Each record then gets a commit."""
+        self._backlog: Final = backlog
+        self._stored: Final = RoundReminder(begun, host.working, backlog, clock=clock)
+        self._writes: Final = RoundWrites(host, backlog, self._stored)
+        self._own_calls: Final = OwnCalls(host, self._cancel_for_move)
+        follows_crash = due.lost > 0 and not is_armed
+        self._once: Final = OnceCommits(self._reminders, backlog, self._stored, follows_crash=follows_crash)
+        self._began_at: Final = now
+
+        self._phase = Phase.ROLLING if has_new_window and due.lost <= 1 else Phase.LAST
+        self.changed_at = now
+        """When its last window began or ended."""
         self._taken = 0
         """How many single records its handler has got."""
-        self._has_called_once = False
-        """Whether the handler has made a call with ``once=True`` for the records in hand."""
-        self._may_call = False
-        """Whether a commit shows that the records in hand are the first behind the cursor."""
         self._accessor: ConsumerAccessor | None = None
         """That of the handler, while a deletion of the key would cancel it."""
-        self._own_calls: Final = OwnCalls(host, self._cancel_for_move)
-        self.changed_at = self._began_at = clock()
-        """When its last window began or ended, and when it began itself."""
-        super().__init__(host, due, clock=clock, warnings=warnings)
-        self._stored: Final = RoundReminder(self.reminder, host.working, self._backlog, clock=clock)
-        self._writes: Final = RoundWrites(host, self._backlog, self._stored)
-
-    @override
-    def _begin(self, due: StoredReminder) -> tuple[StoredReminder, bool]:
-        backlog, progress = self._backlog, progress_of(due) or Progress()
-        armed = self._host.work(Armed).names
-        is_armed = progress.is_open and backlog.name in armed
-        armed.discard(backlog.name)
-        has_new_window = is_armed or progress.window <= backlog.done
-        self._may_stand = has_new_window and due.lost <= 1
-        self._follows_crash = due.lost > 0 and not is_armed
-        needs_own_commit = not is_armed or self._late > _ARMED_FOR
-        return begin_round(due, backlog, is_armed=is_armed, now=self._began_at), needs_own_commit
 
     @override
     def _still_set(self) -> StoredReminder | None:
@@ -154,7 +169,7 @@ class Round(Attempt):
         try:
             while window is not None and await self._window_calls.run(partial(self._run_or_fail, handle, window)):
                 window = await self._wait_next_window()
-            if not self._has_ended and self._still_set() is not None:
+            if self._phase is not Phase.ENDED and self._stored.find() is not None:
                 await self._writes.between_turns(lambda: self._end(None))
         except BaseException as raised:
             await self._end_after_cut(raised)
@@ -162,7 +177,7 @@ class Round(Attempt):
                 log_if_cut_by_move(self._stored.describe_in_hand(), self._host)
             raise
         finally:
-            self._has_ended = True
+            self._phase = Phase.ENDED
         return self._working.log.is_pending
 
     async def _run_or_fail(self, handle: _Handle, window: int) -> bool:
@@ -178,7 +193,7 @@ class Round(Attempt):
         if isinstance(error, OwnershipLost) and not self._host.can_commit():
             raise error
         records = self._stored.describe_in_hand() if self._stored.in_hand else None
-        if self._still_set() is not None:
+        if self._stored.find() is not None:
             if isinstance(error, OwnershipLost) and self._stored.in_hand:  # the key is still here, so it is logged
                 cause, error = error, LocalProtocolError(f"the consumer of {self._backlog.name} has failed: {error}")
                 error.__cause__ = cause
@@ -244,7 +259,7 @@ class Round(Attempt):
 
     def _goes_on_with(self) -> StoredReminder | None:
         """Return the reminder, unless the key was deleted or leaves, the queue was deferred, or the node paused."""
-        current = self._still_set()
+        current = self._stored.find()
         if current is None or self._stored.is_rescheduled(current):
             return None
         context = self._host.table.context
@@ -256,8 +271,9 @@ class Round(Attempt):
         backlog, done, slot = self._backlog, self._backlog.done, self._slot
         self.changed_at = self._clock()
         has_waited = has_slice = False
-        self._may_stand &= self.changed_at < self._began_at + _STANDS_FOR
-        while self._may_stand and self._goes_on_with() is not None:
+        if self.changed_at >= self._began_at + _STANDS_FOR:
+            self._phase = NEXT_PHASE[self._phase]["expire"]
+        while self._phase is Phase.ROLLING and self._goes_on_with() is not None:
             window = self._stored.committed_window()
             if window > done and not has_slice and self._share.is_spent:
                 await self._share.wait()
@@ -271,9 +287,9 @@ class Round(Attempt):
                 await self._reminders.commit()
             else:
                 slot.lend()
-                self._is_standing = True
+                self._phase = NEXT_PHASE[self._phase]["stand"]
                 await backlog.records.standing.park()
-                self._is_standing = False
+                self._phase = NEXT_PHASE[self._phase]["wake"]
             has_waited = True
         return None
 
@@ -283,30 +299,31 @@ class Round(Attempt):
 
     def on_tick(self) -> bool:
         """End a round that stands in vain, or commit for a slow one. Return whether it needs a further tick."""
-        if not (self._stored.in_hand or self._is_standing):
+        is_standing = self._phase is Phase.STANDING
+        if not (self._stored.in_hand or is_standing):
             return True
-        self._may_stand = False
-        if self._is_standing:
+        self._phase = NEXT_PHASE[self._phase]["expire"]
+        if is_standing:
             self.end_standing()
-        elif (current := self._still_set()) is not None:
+        elif (current := self._stored.find()) is not None:
             # Commit the finished records, and that no record behind the one in hand has begun.
             self._stored.narrow(current)
             start_clean(self._host.table.context.nursery, self._commit_for_slow, name="swimring slow consumer")
         return False
 
     async def _commit_for_slow(self) -> None:
-        if not self._has_ended:
+        if self._phase is not Phase.ENDED:
             with suppress(SwimringError):
                 await self._reminders.commit()
 
     @override
     def _before_storing(self, state: bytes) -> None:
-        super()._before_storing(state)
+        self._record_change_in(state)
         self._backlog.follow_deletions()
-        if self._has_ended:
+        if self._phase is Phase.ENDED:
             return
-        if (current := self._still_set()) is not None:
-            self._stored.note(current, moves_window=self._may_stand and self._host.can_commit())
+        if (current := self._stored.find()) is not None:
+            self._stored.note(current, moves_window=self._phase is not Phase.LAST and self._host.can_commit())
         elif self._accessor is not None and self._stored.in_hand:
             self._cancel_for_deletion(self._accessor)
 
@@ -335,7 +352,8 @@ class Round(Attempt):
     async def _run_handler_for(self, batch: list[Waiting], handle: _Handle) -> None:
         backlog, stored = self._backlog, self._stored
         current = stored.take_in_hand(batch)
-        self._has_changed = self._has_called_once = self._may_call = False
+        self._has_changed = False
+        self._once.begin_record()
         with noting_drawn() as drawn:
             values = [backlog.load(record) for record in batch]
         if drawn:  # a new field of the type has a factory, which would give another value in each attempt
@@ -354,7 +372,7 @@ class Round(Attempt):
             for record, value, id_ in zip(batch, values, ids, strict=True)
         ]
         calls = self._calls = self._calls_for(current, ids[0])
-        calls.on_any_call, calls.before_effect = self._own_calls.note, self._before_effect
+        calls.on_any_call, calls.before_effect = self._own_calls.note, self._once.before_call
         self._accessor = accessor
         try:
             with calls:
@@ -366,25 +384,13 @@ class Round(Attempt):
         if stored.in_hand:
             await self._writes.move_cursor(stored.last_in_hand)
         self._calls = None
-        # A crash would repeat a call with ``once=True``, perhaps so much later that its callee has forgotten it. And a
-        # further crash has to count against the record that causes it.
-        if (self._has_called_once or self._follows_crash) and self._working.log.is_pending:
+        if self._once.needs_commit_behind and self._working.log.is_pending:
             await self._working.wait_committed()
 
     # ----------------------------------------------------------------------------------------- the calls of the handler
 
-    async def _before_effect(self) -> None:
-        """Commit the records before those in hand as done, so that a crash leaves only these in doubt."""
-        in_hand, current = self._stored.in_hand, self._still_set()
-        if self._may_call or not in_hand or current is None:
-            return
-        if self._backlog.done_committed + 1 < in_hand[0].id:
-            self._stored.note(current)  # the records between may be deleted ones, which the cursor has not passed
-            await self._reminders.commit()
-        self._may_call = True
-
     def _calls_for(self, current: StoredReminder, first_id: bytes) -> ReminderCalls:
-        """Return the calls of the handler: see `Attempt._open_calls`."""
+        """Return the calls of the handler: see `TimerAttempt._open_calls`."""
         progress, is_batch = progress_of(current) or Progress(), self._backlog.consumer.takes_batches
         if is_batch:  # the ids must not change if a record is deleted
             facts = [*self._working.lease.state_key, current.token, self._backlog.done]
@@ -405,10 +411,9 @@ class Round(Attempt):
             is_batch=is_batch,
         )
 
-    @override
     def _on_call(self, call: OutgoingCall) -> None:
-        super()._on_call(call)
-        self._has_called_once = True
+        self._note_call(call)
+        self._once.note_call()
 
     @asynccontextmanager
     async def _watching_progress(self, block: AbstractAsyncContextManager[None]) -> AsyncIterator[None]:
@@ -432,10 +437,10 @@ class Round(Attempt):
 
     def _end(self, error: BaseException | None) -> None:
         """Write the end of the round. An ``error`` that follows a finished record is no failure of the next one."""
-        current = self._still_set()
+        current = self._stored.find()
         if current is None:
             return
-        self._has_ended = True
+        self._phase = Phase.ENDED
         pause = None if error is None else _pause_in(error)
         has_record_or_read_failed = bool(self._stored.in_hand) or not self._backlog.has_read
         if error is not None and pause is None and has_record_or_read_failed:
@@ -445,7 +450,7 @@ class Round(Attempt):
         else:
             self._stored.go_on(current, pause=pause or 0.0)
         self._calls = None
-        self._stored.in_hand = []
+        self._stored.replace_in_hand([])
         self._working.lease.backend.note_reminder(self._working.lease, self._backlog.name, runs=False)
         self._working.log.write_reminders()
 
@@ -460,7 +465,7 @@ class Round(Attempt):
 
     async def _end_after_cut(self, raised: BaseException) -> None:
         # A move or a restart has stored its own end. Else ``call_lifetime`` is over, and the node has not died.
-        if not self._has_ended and self._host.can_commit() and self._still_set() is not None:
+        if self._phase is not Phase.ENDED and self._host.can_commit() and self._stored.find() is not None:
             with trio.move_on_after(CUT_COMMITS_WITHIN, shield=True), suppress(OwnershipLost, Overloaded):
                 self._end(failure_in_task(raised)[0] or TimeoutError("the handler has outlasted call_lifetime"))
                 await self._working.wait_committed()
@@ -474,7 +479,7 @@ class Round(Attempt):
         stretch: float = 1.0,
         error: BaseException | None = None,
     ) -> None:
-        self._has_ended = True
+        self._phase = Phase.ENDED
         call, name = calls and calls.undecidable, self._backlog.name
         if call and self._stored.in_hand and self._warnings.admit(self._clock(), (self._host.state_key, name)):
             log_undecidable(self._stored.describe_in_hand(), self._host, name, call)
@@ -490,7 +495,7 @@ class Round(Attempt):
 
     @override
     def _remove(self, *, has_written: bool) -> bool:
-        return has_written
+        return has_written  # `_end` has removed the reminder, or left it for the next round
 
 
 def _pause_in(error: BaseException) -> float | None:

@@ -143,6 +143,10 @@ class RoundReminder:
         self._reminders.update(current)
         return current
 
+    def replace_in_hand(self, records: list[Waiting]) -> None:
+        """Take the same records with other values, or none at the end of the round. Their history stays."""
+        self.in_hand = records
+
     def note_finished(self) -> None:
         """Let the write that has just moved the cursor end the history of the records in hand."""
         self.in_hand = []

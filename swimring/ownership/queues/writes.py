@@ -59,7 +59,7 @@ class RoundWrites:
     async def replace_in_hand(self, changed: list[Waiting]) -> None:
         """Write other values for the records in hand."""
         await self.between_turns(partial(self._rewrite, changed))
-        self._stored.in_hand = changed
+        self._stored.replace_in_hand(changed)
 
     def _rewrite(self, changed: list[Waiting]) -> None:
         self._stored.current()

@@ -15,7 +15,8 @@ from swimring._internal.key_lines import to_key
 from swimring.errors import SwimringError
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.activations import Activations
-from swimring.ownership.reminders.dispatcher import RETRY_PAUSE, ReminderDispatcher
+from swimring.ownership.reminders.bulkhead import RETRY_PAUSE
+from swimring.ownership.reminders.dispatcher import ReminderDispatcher
 from swimring.state import ReminderSchedule, StateCopy, StateKey, of_outbox
 from swimring.wakeup import Wakeup
 
