@@ -29,16 +29,7 @@ _log = logging.getLogger("swimring.ownership")
 class ConsumerAccessor(StateAccessor):
     """Stands behind the ``own`` of one run of a consumer's handler."""
 
-    __slots__ = (
-        "_backlog",
-        "_has_ended",
-        "_is_finishing",
-        "_name",
-        "_reminder",
-        "_undone",
-        "_watch_block",
-        "has_deleted",
-    )
+    __slots__ = ("_backlog", "_has_ended", "_is_finishing", "_name", "_reminder", "_undone", "_watch_block")
 
     def __init__(
         self, key: Activation, backlog: Backlog, reminder: RoundReminder, watch_block: Callable[[_Block], _Block]
@@ -49,7 +40,7 @@ class ConsumerAccessor(StateAccessor):
         self._reminder = reminder
         self._watch_block = watch_block
         self._name = backlog.name
-        self._is_finishing = self._has_ended = self.has_deleted = False
+        self._is_finishing = self._has_ended = False
         self._undone: list[tuple[object, int]] = []
         """The state objects that the rollbacks of its own blocks have replaced, each with its fingerprint."""
 
@@ -127,11 +118,6 @@ class ConsumerAccessor(StateAccessor):
     def finish_batch_instead(self) -> AbstractAsyncContextManager[None]:
         """Refuse that block for one record of a batch."""
         raise LocalProtocolError("finish() of one record of a batch: a batch ends as a whole, so use records.finish()")
-
-    async def delete(self, *, drop_messages: bool = False) -> None:
-        """Delete the key. That does not cancel this consumer."""
-        self.has_deleted = True
-        await super().delete(drop_messages=drop_messages)
 
     async def remind(self, new: NewReminder) -> None:
         """Set a reminder or send a call, unless that would lose the record or repeat the call."""

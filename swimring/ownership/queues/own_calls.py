@@ -1,4 +1,4 @@
-"""The calls that a consumer has under way to its own service.
+"""The calls of a consumer that may come back to its key.
 
 A call to a key that moves waits at the next owner until the key has closed here, and the key closes only when its
 consumer has ended:
@@ -8,6 +8,9 @@ consumer has ended:
 
 Both would wait for the whole budget, and so would the key's appends. So a move ends a consumer that waits for its own
 key, or has waited for `OTHER_KEY_WITHIN` for another key of its service. Any other consumer keeps its budget.
+
+A call may also delete the key, through any number of other handlers. To recognize it, a round has a number like that of
+a turn, which its calls carry among their turns, and which handlers pass on. No key's lock ever has that number.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,9 +22,10 @@ import trio
 
 from swimring._internal.clean_tasks import start_clean
 from swimring.identity import key_bytes
+from swimring.mux import MAX_TURNS
 from swimring.ownership.activation.activation import Activation
 from swimring.ownership.activation.running_calls import STREAM_ENDS_WITHIN
-from swimring.rpc import OutgoingCall
+from swimring.rpc import OutgoingCall, held_turns
 
 OTHER_KEY_WITHIN: Final = 1.0
 """Seconds after which a call to another key of the service may be waiting for this key's move."""
@@ -30,25 +34,27 @@ OTHER_KEY_WITHIN: Final = 1.0
 class OwnCalls:
     """Those calls of one round."""
 
-    __slots__ = ("_cancel", "_key", "_open")
+    __slots__ = ("_cancel", "_key", "_number", "_open")
 
     def __init__(self, key: Activation, cancel: Callable[[], None]) -> None:
         """``cancel`` ends the round."""
         self._key = key
         self._cancel = cancel
+        self._number = key.table.next_turn()
         self._open: dict[OutgoingCall, float] = {}
         """Each with the time at which it began."""
 
     @property
-    def waits_for_own_key(self) -> bool:
-        """Whether one of them goes to the consumer's own key."""
-        return any(map(self._is_to_own_key, self._open))
+    def have_led_here(self) -> bool:
+        """Whether the current task handles one of them, directly or for other handlers that do."""
+        return self._number in held_turns()
 
     def _is_to_own_key(self, call: OutgoingCall) -> bool:
         return call.key is not None and key_bytes(call.key) == self._key.state_key[1]
 
     def note(self, call: OutgoingCall) -> None:
         """Take any call that the consumer is about to make."""
+        call.turns = (self._number, *call.turns)[-MAX_TURNS:]
         if call.ns == self._key.owned.service and call.key is not None:
             call.options = call.options._replace(watch=partial(self._watching, call))
 

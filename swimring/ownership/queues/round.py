@@ -31,6 +31,7 @@ All that runs in the lane's task. Other tasks enter a round only by these method
     who                     when                         method               what it may change
     any commit of the key   during `_handle`             `_before_storing`    the reminder's cursor and window; after
                                                                               a deletion, it cancels the handler
+    ``own.delete()``        any call deletes the key     `note_deletion`      whether that commit will cancel it
     `Lanes._tick`           a window is `ROUND_FOR` old  `on_tick`            the phase, to `LAST`; it wakes a round
                                                                               that stands, or narrows the window
     `Lanes.hold`            the node drains              `end_standing`       nothing: it wakes the round
@@ -139,7 +140,9 @@ class Round(Attempt):
         self._taken = 0
         """How many single records its handler has got."""
         self._accessor: ConsumerAccessor | None = None
-        """That of the handler, while a deletion of the key would cancel it."""
+        """That of the handler, while a deletion of the key may cancel it."""
+        self._has_asked_for_deletion = self._deletion_drops_messages = False
+        """What `note_deletion` has learnt of the last deletion."""
 
     @override
     def _still_set(self) -> StoredReminder | None:
@@ -324,15 +327,22 @@ class Round(Attempt):
             return
         if (current := self._stored.find()) is not None:
             self._stored.note(current, moves_window=self._phase is not Phase.LAST and self._host.can_commit())
-        elif self._accessor is not None and self._stored.in_hand:
-            self._cancel_for_deletion(self._accessor)
+        elif self._accessor is not None:
+            self._cancel_for_deletion()
 
     # ------------------------------------------------------------------------------------------- cancelling the handler
 
-    def _cancel_for_deletion(self, accessor: ConsumerAccessor) -> None:
-        """Keep the handler from passing on the data of a deleted key, unless it may have asked for the deletion."""
+    def note_deletion(self, by: object, *, drop_messages: bool) -> None:
+        """Note that the current task deletes the key through the accessor ``by``. Only its commit cancels."""
+        self._has_asked_for_deletion = by is self._accessor or self._own_calls.have_led_here
+        self._deletion_drops_messages = drop_messages
+
+    def _cancel_for_deletion(self) -> None:
+        """Keep the handler from passing on the data of a deleted key, unless it has asked for the deletion."""
+        if not (self._stored.in_hand or self._deletion_drops_messages):
+            return  # behind ``finish()``, a plain deletion only tidies up, and nothing would repeat the handler's rest
         self._accessor = None
-        if accessor.has_deleted or self._own_calls.waits_for_own_key:
+        if self._has_asked_for_deletion:
             return
         log_deletion(self._stored.describe_in_hand())
         self._window_calls.cancel(

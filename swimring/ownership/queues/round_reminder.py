@@ -114,10 +114,13 @@ class RoundReminder:
         return self.in_hand[-1].id if self.in_hand else 0
 
     def describe_in_hand(self) -> str:
-        """Name the records that the handler has, for the log."""
+        """Name the records that the handler has, for the log. Behind ``finish()``, name only their queue."""
+        queue = f"{self._backlog.name} in key {self._working.key!r} of {self._working.owned.service}"
+        if not self.in_hand:
+            return queue
         first, last = self.in_hand[0].id, self.last_in_hand
         records = f"record {first}" if first == last else f"records {first} to {last}"
-        return f"{records} of {self._backlog.name} in key {self._working.key!r} of {self._working.owned.service}"
+        return f"{records} of {queue}"
 
     # ---------------------------------------------------------------------------------------------- one record or batch
 

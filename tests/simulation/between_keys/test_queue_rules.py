@@ -217,27 +217,54 @@ async def test_a_move_logs_the_record_that_it_cuts_and_waits_for_no_call_that_wa
     assert "the consumer of record 1 of jobs in key 'k' of queue was cancelled as the key moved" in caplog.text
 
 
-@pytest.mark.parametrize("eraser", ["another call", "its block", "its call"])
-async def test_a_deletion_cancels_the_consumer_unless_that_has_asked_for_it(cluster, caplog, eraser):
-    copied = []
+@pytest.mark.parametrize(
+    ("consumer", "other_call", "is_cancelled"),
+    [
+        ("only copies", "erases", True),
+        ("waits for its key", "erases", True),
+        ("has finished", "erases", True),
+        ("has finished", "deletes", False),
+        ("erases in a block", None, False),
+        ("erases by a call", None, False),
+        ("erases by another service", None, False),
+    ],
+)
+async def test_a_deletion_cancels_the_consumer_unless_that_has_asked_for_it(
+    cluster, caplog, consumer, other_call, is_cancelled
+):
+    accounts, copied = Service("accounts"), []
 
-    def erase(own, _=None):
-        return own.delete(drop_messages=True)
+    async def erase(own, _=None):
+        await trio.sleep(0.7)
+        await own.delete(drop_messages=other_call != "deletes")
+
+    @accounts.on("close")
+    async def close(request: Request) -> None:
+        await queue.run(request.node, erase)
+        await trio.sleep(1)
 
     async def work(queue, request, batch):
-        if eraser == "its block":
+        if consumer == "has finished":
+            async with batch.finish():
+                pass
+        elif consumer == "erases in a block":
             await erase(request.own)
-        elif eraser == "its call":
+        elif consumer == "erases by a call":
             await queue.run(request.node, erase)
+        elif consumer == "erases by another service":
+            await request.node.call(close, "k")
         for record in batch:
+            if consumer == "waits for its key":
+                await queue.run(request.node, lambda _own, _records: None)
             await trio.sleep(1)
             copied.append(record.value)
 
     queue = Queue(work, batch=True)
-    node = await queue.start(cluster)
+    node = (await cluster.start(2, queue.app, accounts))[0].node
+    await cluster.settled()
     await node.call(queue.add, "k", [1, 2, 3])
-    await trio.sleep(1.5)
-    if is_cancelled := eraser == "another call":
+    await trio.sleep(0.8)
+    if other_call:
         await queue.run(node, erase)
     await trio.sleep(10)
     assert copied == ([1] if is_cancelled else [1, 2, 3])
