@@ -37,9 +37,10 @@ RUN = {
 }  # fmt: skip
 WITH_OTHER_PROGRAMS = {
     "back-up-restore-and-copy", "find-nodes-by-dns", "generate-a-client", "live-pages", "open-it-to-browsers",
-    "roll-without-downtime", "ship-it", "spread-over-database-servers",
+    "pause-and-erase-a-tenant", "roll-without-downtime", "ship-it", "spread-over-database-servers",
 }  # fmt: skip
-"""test_restore_drill.py, test_other_programs.py, test_the_way_to_production.py and test_mongodb_shards.py run these."""
+"""These run in test_restore_drill.py, test_other_programs.py, test_the_way_to_production.py, test_mongodb_shards.py
+and test_law_of_paused_queues.py."""
 NOT_RUN = {
     "build-a-room": "it has no commands, and test_howto.py runs its tests",
     "control-web-access": "it has no commands, and test_howto.py runs its tests",

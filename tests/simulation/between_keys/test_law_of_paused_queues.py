@@ -6,6 +6,7 @@ had of its own goes on behind the pause. `tests/compatibility/test_rolled_pauses
 
 import json
 import random
+import re
 from collections import defaultdict
 
 import pytest
@@ -15,8 +16,12 @@ from swimring import Later, Request, Service
 from swimring.ownership.queues.backlog import Backlog
 from swimring.service import builtin_api
 from tests.support.state.queues import Queue, do_nothing
+from tests.support.suite.page_programs import program_of
+from tests.support.suite.tiers import ROOT
 from tests.support.system.simulated_commands import run_simulated
 
+HOW_TO = "howto/pause-and-erase-a-tenant.md"
+TYPED = re.findall(r"(?m)^\$ swimring (.*)\n(.*)", (ROOT / "docs" / HOW_TO).read_text())
 OWN_WAIT, PAUSE = 100, 40
 SITUATIONS = {  # what the first record does in its first run, and for how long
     "empty": (None, 0),
@@ -267,3 +272,19 @@ async def test_a_pause_names_the_keys_whose_node_lacks_the_consumer(cluster, cap
     status, out, _ = await command(capfd, "state pause queue jobs --all")
     failed = [failure["key"] for failure in json.loads(out)["failed"]]
     assert (status, sorted(failed)) == (1, [key for key in keys if cluster.owner_of(key) is old])
+
+
+@pytest.mark.swimring_allow_gaps
+async def test_the_commands_of_the_how_to_print_what_it_shows(cluster, capfd):
+    program = program_of(HOW_TO, "# meters.py")
+
+    @program.app.on("create", once=True)
+    async def create(request: Request) -> None:
+        program.meters.of(request).state = program.Meter()
+
+    node = (await cluster.start(1, program.app))[0].node
+    await node.call_many(create, ["acme-labs/0", *(f"acme/{number}" for number in range(120))])
+    assert len(TYPED) == 2
+    for line, shown in TYPED:
+        assert await run_simulated([*line.split(), "--join", "n1:7979"]) == 0
+        assert capfd.readouterr().out == f"{shown}\n"
