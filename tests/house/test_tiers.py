@@ -50,6 +50,7 @@ MAY_WAIT_FOR_A_RELEASE = (
     "tests/simulation/clusters/test_deploy_shapes.py::test_a_deploy_of_any_shape",  # CI has a sample as its own test
     # These take long in real time.
     "tests/compatibility/test_deploy_shapes.py",
+    "tests/compatibility/test_mails_in_a_deploy.py",
     "tests/compatibility/test_rolled_access.py",
     "tests/compatibility/test_rolled_secret.py",
     "tests/dashboard/test_rolled_pages.py",
@@ -57,9 +58,11 @@ MAY_WAIT_FOR_A_RELEASE = (
     "tests/integration/test_large_room.py::test_a_thousand_guests",
     "tests/integration/test_leaving_buyers.py",
     "tests/integration/test_new.py::test_an_exploration_decides_each_trial",
+    "tests/integration/test_open_handlers.py::test_a_call_in_the_socket",
     "tests/integration/test_stuck_processes.py::test_by_default_a_blocked_loop",
     "tests/integration/test_stuck_processes.py::test_sigterm_ends_workers_whose_output_is_never_read",
     "tests/integration/test_stuck_processes.py::test_the_timeout_spares_a_long_hand_off",
+    "tests/storage/test_due_index.py::test_a_query_for_backlogs_takes_no_longer",  # it has 100,000 keys
     "tests/storage/test_failure_reasons.py::TestMongoDB::test_a_changed_password",
     "tests/storage/test_failure_reasons.py::TestMongoDB::test_a_set_without_a_primary",
     "tests/storage/test_failure_reasons.py::TestMongoDB::test_an_open_transaction",

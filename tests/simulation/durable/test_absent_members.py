@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from swimring import ConfigError
 from swimring.ownership.durable.announcement import Announcement, RollTimes, announce_storage, durable_keys_of
 from swimring.recipes import KeyValue
 from swimring.swim import Metadata
@@ -123,6 +124,10 @@ def test_an_old_node_that_returns_after_the_move_gets_the_rows(after):
         async with roll(3) as (cluster, first, _, last):
             await add(first, 1)
             await trio.sleep(after)
+            if after > 60:  # the deploy has ended, so this is its rollback
+                with pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match="no longer durable")):
+                    await restart_with(last, old)
+                last.setup = replace(last.setup, settings={**last.setup.settings, "allow_field_changes": True})
             await restart_with(last, old)
             await cluster.settled()
             assert set(await add(first, 1)) == {1002}

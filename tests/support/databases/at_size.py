@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service, open_node
+from swimring.ownership.durable import expiry_watermarks
 from swimring.ownership.durable.row_content import read_stored
 from swimring.ownership.expiry import clean_up
 from swimring.ownership.queries import index_passes
@@ -311,6 +312,7 @@ async def measure(database, keys, folder, report):
         # Periodic work would be counted for the operation that happens to run.
         patch.setattr(index_passes, "GOSSIP_WITHIN", DAY)
         patch.setattr(clean_up, "PURGE_INTERVAL", 60 * DAY)
+        patch.setattr(expiry_watermarks, "RECEIPT_LASTS", 0)  # or the rows of a first `forget_after` would stay
         async with database.counting():
             await fill(url := database.new_url(), keys, folder)
             await count("start", start_and_stop, 1, attempts=3)
