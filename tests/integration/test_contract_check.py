@@ -35,7 +35,7 @@ async def add(request: Request, count: int) -> Stock:
     shelves.of(request).state += count
     return Stock(shelves.of(request).state)
 """
-CHANGED = PROGRAM.replace(", once=True", "").replace("on_hand", "in_stock").replace(", errors=[Empty]", "")
+CHANGED = PROGRAM.replace("once=True", "once=False").replace("on_hand", "in_stock").replace(", errors=[Empty]", "")
 # A planted bug, as the end of a module that the process imports.
 ASKS_ONE_NODE = """
 from swimring.cli.project import contract

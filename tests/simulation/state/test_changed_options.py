@@ -140,7 +140,7 @@ class Deploys:
             await self.call("delete", key)
             self.model[key] = None
 
-    async def deploy(self, options):
+    async def deploy(self, options, **settings):
         """Replace the nodes one at a time, and delete keys before, during and after that."""
         self.number += 1
         for kind in ("idle", "busy", "deleted", "deleted early", "deleted late"):
@@ -148,7 +148,7 @@ class Deploys:
         await self.delete(self.keys("deleted early"))
         self.program = Program(**options)
         for index, old in enumerate(self.machines):
-            [self.machines[index]] = await self.cluster.start(1, self.program.app)
+            [self.machines[index]] = await self.cluster.start(1, self.program.app, **settings)
             await self.cluster.settled()
             await self.put(self.keys("busy"))
             await self.delete(self.keys("deleted")[index::3])
@@ -395,7 +395,7 @@ async def test_turning_durable_on_keeps_all_keys_and_turning_it_off_hides_them(c
     await deploys.check()
     await deploys.check_listing()
 
-    await deploys.deploy({"replicas": 1})
+    await deploys.deploy({"replicas": 1}, allow_field_changes=True)
     idle, busy = deploys.keys("idle"), deploys.keys("busy")
     assert [await deploys.call("get", key) for key in idle] == [0] * len(idle)
     await deploys.check(busy)
