@@ -30,7 +30,7 @@ import fastapi
 from swimring import asgi
 
 web = fastapi.FastAPI()
-web.include_router(asgi.routes(chat))
+web.include_router(asgi.routes(chat, any_key=True))
 
 @web.get("/chat/seen/")
 async def seen(request: fastapi.Request):
