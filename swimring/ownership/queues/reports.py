@@ -17,7 +17,7 @@ _log = logging.getLogger("swimring.ownership")
 def log_deletion(records: str) -> None:
     """Log that a deletion cancels the handler. ``records`` is the result of `RoundReminder.describe_in_hand`."""
     text = "the consumer of %s is cancelled, because the key was deleted. A request that it has sent still arrives"
-    _log.warning(text, records)
+    _log.warning(text, records, extra={"event": "consumer.cancelled"})
 
 
 def log_if_cut_by_move(records: str, key: Activation) -> None:
